@@ -47,7 +47,7 @@ REVISIONS: Final = frozenset(
         "max_create_revision",
     )
 )
-OWN: Final = frozenset(("cluster_id", "member_id", "raft_term"))
+CLUSTER_FIELDS: Final = frozenset(("cluster_id", "member_id", "raft_term"))
 """Fields that differ between clusters."""
 WAIT_S: Final = 20.0
 QUIET_S: Final = 0.2
@@ -62,11 +62,11 @@ class Store:
         self._offset = 0
 
     async def clear(self) -> None:
-        every = {"key": "AA==", "range_end": "AA=="}
-        await self._post("/v3/kv/deleterange", every)
+        all_keys = {"key": "AA==", "range_end": "AA=="}
+        await self._post("/v3/kv/deleterange", all_keys)
         for lease in (await self._post("/v3/lease/leases", {})).get("leases", []):
             await self._post("/v3/lease/revoke", {"ID": lease["ID"]})
-        header = (await self._post("/v3/kv/range", every))["header"]
+        header = (await self._post("/v3/kv/range", all_keys))["header"]
         self._offset = int(header["revision"]) - 1
 
     async def ask(self, request: Json, expected: Json = None) -> Json:
@@ -75,7 +75,9 @@ class Store:
             return await self._watch(request, expected)
         if request["op"] in LEASES:
             names = {"id": "ID", "ttl": "TTL"}
-            fields = {names.get(k, k): v for k, v in request.items() if k != "op"}
+            fields = {
+                names.get(name, name): value for name, value in request.items() if name != "op"
+            }
             answer = self._own(await self._post(LEASES[request["op"]], fields))
             if request["op"] == "lease_time_to_live":
                 answer["TTL"] = answer.get("TTL") == "-1"  # the two clocks differ
@@ -90,53 +92,53 @@ class Store:
         return decoded if answer.status == 200 else {"status": answer.status, **decoded}
 
     async def _watch(self, request: Json, expected: Json) -> Json:
-        fields = {k: v for k, v in request.items() if k not in ("op", "during")}
+        fields = {name: value for name, value in request.items() if name not in ("op", "during")}
         fields["filters"] = [name.upper() for name in fields.get("filters", [])]
         create = self._shifted(to_json(fields), self._offset)
-        seen: Json = {"events": []}
+        responses: Json = {"events": []}
         async with self._http.ws_connect("/v3/watch") as socket:
             await socket.send_json({"create_request": create})
-            seen["created"] = self._own(await socket.receive_json())
-            for one in request.get("during", []):
-                if one["op"] == "watch_progress":
+            responses["created"] = self._own(await socket.receive_json())
+            for step in request.get("during", []):
+                if step["op"] == "watch_progress":
                     await socket.send_json({"progress_request": {}})
                 else:
-                    await self.ask(one)
-            while "ended" not in seen:
-                wait_s = WAIT_S if is_incomplete(seen, expected) else QUIET_S
+                    await self.ask(step)
+            while "ended" not in responses:
+                wait_s = WAIT_S if is_incomplete(responses, expected) else QUIET_S
                 try:
                     line = (await socket.receive_json(timeout=wait_s))["result"]
                 except TimeoutError:
                     break
-                seen["events"] += self._own(line.pop("events", []))
+                responses["events"] += self._own(line.pop("events", []))
                 if line.get("canceled"):
-                    seen["ended"] = self._own(line)
+                    responses["ended"] = self._own(line)
                 elif line.get("watch_id") == "-1":
-                    seen["progress"] = self._own(line)
-        return seen
+                    responses["progress"] = self._own(line)
+        return responses
 
     def _own(self, answer: Json) -> Json:
         return self._shifted(answer, -self._offset)
 
     def _shifted(self, item: Json, by: int) -> Json:
         if isinstance(item, list):
-            return [self._shifted(one, by) for one in item]
+            return [self._shifted(element, by) for element in item]
         if not isinstance(item, dict):
             return item
-        return {
-            name: int(value) + by
-            if name in REVISIONS and int(value) > 0
-            else self._shifted(value, by)
-            for name, value in item.items()
-            if name not in OWN
-        }
+        shifted = {}
+        for name, value in item.items():
+            if name in REVISIONS and int(value) > 0:
+                shifted[name] = int(value) + by
+            elif name not in CLUSTER_FIELDS:
+                shifted[name] = self._shifted(value, by)
+        return shifted
 
 
-def is_incomplete(seen: Json, expected: Json) -> bool:
+def is_incomplete(responses: Json, expected: Json) -> bool:
     """True if a running watch still lacks a response that its case expects."""
     return (
-        len(seen["events"]) < len(expected.get("events", []))
-        or ("progress_revision" in expected and "progress" not in seen)
+        len(responses["events"]) < len(expected.get("events", []))
+        or ("progress_revision" in expected and "progress" not in responses)
         or "compact_revision" in expected
     )
 
@@ -152,7 +154,7 @@ def load() -> list[Json]:
 def to_json(item: Any) -> Any:
     """A request of the cases as etcd's JSON."""
     if isinstance(item, list):
-        return [to_json(one) for one in item]
+        return [to_json(element) for element in item]
     if not isinstance(item, dict):
         return item
     fields = {name: value for name, value in item.items() if name != "op"}
@@ -167,12 +169,12 @@ def to_json(item: Any) -> Any:
         elif name == "compare":
             fields[name] = to_json(value)
         elif name in ("success", "failure"):
-            fields[name] = [{f"request_{one['op']}": to_json(one)} for one in value]
+            fields[name] = [{f"request_{step['op']}": to_json(step)} for step in value]
     return fields
 
 
 def steps(case: Json) -> list[Json]:
-    return [*case["setup"], case["request"], *(one["request"] for one in case.get("after", []))]
+    return [*case["setup"], case["request"], *(step["request"] for step in case.get("after", []))]
 
 
 PROBES: Final[list[tuple[str, Json]]] = [
@@ -208,7 +210,7 @@ ANN: Final = {"name": "ann", "password": "secret"}
 WEB: Final = {"key": "d2Vi", "range_end": "d2Vj"}
 GRANT: Final = {"name": "web", "perm": {"permType": "READWRITE", **WEB}}
 READ: Final = {"name": "web", "perm": {"permType": "READ", "key": "eA=="}}
-PASSWORD: Final = {"name": "root", "password": "pass"}
+ROOT_LOGIN: Final = {"name": "root", "password": "pass"}
 AUTH_STEPS: Final[list[tuple[str, str, Json]]] = [
     ("", "auth/status", {}),
     ("", "auth/authenticate", ANN),
@@ -218,7 +220,7 @@ AUTH_STEPS: Final[list[tuple[str, str, Json]]] = [
     ("", "auth/user/add", {"name": "", "password": "x"}),
     ("", "auth/user/get", {"name": "ann"}),
     ("", "auth/user/get", {"name": "bob"}),
-    ("", "auth/user/add", PASSWORD),
+    ("", "auth/user/add", ROOT_LOGIN),
     ("", "auth/enable", {}),
     ("", "auth/user/grant", {"user": "root", "role": "root"}),
     ("", "auth/role/add", {"name": "root"}),
@@ -302,14 +304,14 @@ AUTH_STEPS: Final[list[tuple[str, str, Json]]] = [
 
 def without_revisions(item: Json) -> Json:
     if isinstance(item, list):
-        return [without_revisions(one) for one in item]
+        return [without_revisions(value) for value in item]
     if not isinstance(item, dict):
         return item
-    dropped = REVISIONS | OWN
-    return {name: without_revisions(one) for name, one in item.items() if name not in dropped}
+    dropped = REVISIONS | CLUSTER_FIELDS
+    return {name: without_revisions(value) for name, value in item.items() if name not in dropped}
 
 
-class Guarded:
+class ServerWithUsers:
     """A server for etcd's JSON API, as its users see it."""
 
     def __init__(self, http: aiohttp.ClientSession) -> None:
@@ -318,7 +320,7 @@ class Guarded:
 
     async def ask(self, user: str, path: str, body: Json) -> Json:
         if user and user not in self._tokens:
-            known = ANN if user == "ann" else PASSWORD
+            known = ANN if user == "ann" else ROOT_LOGIN
             self._tokens[user] = (await self._post("", "auth/authenticate", known))["token"]
         answer = await self._post(self._tokens.get(user, ""), path, body)
         answer.pop("authRevision", None)
@@ -344,8 +346,9 @@ async def etcd(tmp_path: Path, peer: Callable[[str], Path]) -> AsyncIterator[aio
 async def test_errors_users_and_roles_match_etcd(etcd: aiohttp.ClientSession) -> None:
     differences = []
     async with running(accounts=True) as gateway, aiohttp.ClientSession(gateway.url) as dwcp:
-        servers = Guarded(etcd), Guarded(dwcp)
-        for step in [*(("", *probe) for probe in PROBES), *AUTH_STEPS]:
+        servers = ServerWithUsers(etcd), ServerWithUsers(dwcp)
+        anonymous_probes = [("", path, body) for path, body in PROBES]
+        for step in anonymous_probes + AUTH_STEPS:
             theirs, ours = await asyncio.gather(*(server.ask(*step) for server in servers))
             if theirs != ours:
                 differences.append(f"{str(step)[:300]}\n  etcd {theirs}\n  DWCP {ours}")

@@ -45,8 +45,10 @@ class Ports:
     async def samples(self, name: str) -> dict[str, float]:
         async with self.http.get(f"{self.probes}/metrics") as response:
             families = text_string_to_metric_families(await response.text())
-        samples = (one for family in families for one in family.samples if one.name == name)
-        return {"".join(one.labels.values()): one.value for one in samples}
+        samples = (
+            sample for family in families for sample in family.samples if sample.name == name
+        )
+        return {"".join(sample.labels.values()): sample.value for sample in samples}
 
     async def connects(self, trust: ssl.SSLContext) -> bool:
         with suppress(aiohttp.ClientError):
@@ -91,7 +93,9 @@ async def test_a_gateway_with_an_expired_certificate_is_not_ready(
         assert await ports.ready() == (200, "")
         authority.issue("gateway", days=-0.5)
         status, reason = await ports.ready()
-        assert (status, "the server certificate expired at" in reason) == (503, True)
+        assert status == 503
+        assert "the server certificate expired at" in reason
+
         async with ports.http.get(f"{ports.url}/health", ssl=False) as response:
             assert response.status == 503
         for _ in range(3):

@@ -40,12 +40,16 @@ async def test_two_gateways_serve_the_same_keys_after_a_replica_is_killed(tmp_pa
         gateway_process(data) as first,
         gateway_process(data) as second,
     ):
-        assert (await post(f"{first.url}/v3/kv/put", key=b64("k"), value=b64("v")))[0] == 200
+        status, _ = await post(f"{first.url}/v3/kv/put", key=b64("k"), value=b64("v"))
+        assert status == 200
+
         processes.kill(processes.places[0])
         status, answer = await post(f"{second.url}/v3/kv/range", key=b64("k"))
-        assert (status, answer["kvs"][0]["value"]) == (200, b64("v"))
+        assert status == 200
+        assert answer["kvs"][0]["value"] == b64("v")
         status, answer = await post(f"{second.url}/v3/kv/put")
-        assert (status, answer["message"]) == (400, "etcdserver: key is not provided")
+        assert status == 400
+        assert answer["message"] == "etcdserver: key is not provided"
 
 
 @pytest.mark.thorough
@@ -54,11 +58,14 @@ async def test_workers_share_a_port_and_exit_together(directory: Path) -> None:
     async with gateway_process(directory, "--workers", "2") as gateway:
         workers = psutil.Process(gateway.process.pid).children()
         counted = 'grpc_server_started_total{grpc_method="Put"'
-        assert (await post(f"{gateway.url}/v3/kv/put", key=b64("workers")))[0] == 200
-        seen = set()
+        status, _ = await post(f"{gateway.url}/v3/kv/put", key=b64("workers"))
+        assert status == 200
+        outcomes = set()
         async with asyncio.timeout(60):
-            while len(seen) < 2:  # one worker has counted the put, and the other has not
-                seen.add(counted in (await get(f"{gateway.url}/metrics"))[1])
+            while len(outcomes) < 2:  # one worker has counted the put, and the other has not
+                _, metrics = await get(f"{gateway.url}/metrics")
+                outcomes.add(counted in metrics)
+
         another = ["gateway", "--listen", gateway.address, "--workers", "2"]
         assert CliRunner().invoke(command, another).exit_code == 4
         workers[1].kill()
@@ -67,11 +74,15 @@ async def test_workers_share_a_port_and_exit_together(directory: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("how", "code"), [(signal.SIGTERM, 0), (signal.SIGKILL, -signal.SIGKILL)])
+@pytest.mark.parametrize(
+    ("signal_number", "code"), [(signal.SIGTERM, 0), (signal.SIGKILL, -signal.SIGKILL)]
+)
 @pytest.mark.linux
-async def test_workers_do_not_outlive_their_parent(directory: Path, how: int, code: int) -> None:
+async def test_workers_do_not_outlive_their_parent(
+    directory: Path, signal_number: int, code: int
+) -> None:
     async with gateway_process(directory, "--workers", "2") as gateway:
-        gateway.process.send_signal(how)
+        gateway.process.send_signal(signal_number)
         assert await gateway.wait() == code
 
 
@@ -115,12 +126,15 @@ async def test_a_watch_resumes_on_another_gateway_without_gaps(
         await write(b"4", b"5")
         with pytest.raises((grpc.aio.AioRpcError, AssertionError)):
             await stream.next()
+
         resumed = WatchStream(second)
-        assert (await resumed.create(b"k", start_revision=events[-1][0] + 1)).created
+        last_revision, _ = events[-1]
+        assert (await resumed.create(b"k", start_revision=last_revision + 1)).created
         await write(b"6")
         events += await next_events(resumed, 3)
     assert [value for _, value in events] == [b"1", b"2", b"3", b"4", b"5", b"6"]
-    assert [revision for revision, _ in events] == list(range(events[0][0], events[0][0] + 6))
+    revisions = [revision for revision, _ in events]
+    assert revisions == list(range(revisions[0], revisions[0] + 6))
 
 
 @pytest.mark.thorough
@@ -132,7 +146,7 @@ async def test_members_are_listed_at_the_address_that_a_client_has_dialed(direct
             async with grpc.aio.insecure_channel(gateway.address, options) as channel:
                 answer = await channel.unary_unary("/etcdserverpb.Cluster/MemberList")(b"")
             members = pb.MemberListResponse.FromString(answer).members
-            assert [one for member in members for one in member.clientURLs] == [url]
+            assert [address for member in members for address in member.clientURLs] == [url]
         _, listed = await post(f"{gateway.url}/v3/cluster/member/list")
         assert [gateway.url] in [member.get("clientURLs") for member in listed["members"]]
 
@@ -142,33 +156,42 @@ async def test_the_leader_can_be_moved_but_not_again_at_once(directory: Path) ->
     async with gateway_process(directory, "--timeout", "60") as gateway:
 
         async def call(path: str, **fields: str) -> Any:
-            return (await post(f"{gateway.url}/v3/{path}", **fields))[1]
+            _, answer = await post(f"{gateway.url}/v3/{path}", **fields)
+            return answer
 
         before = await call("maintenance/status")
         ids = [member["ID"] for member in (await call("cluster/member/list"))["members"]]
         target = ids[ids.index(before["leader"]) - 2]  # the lead passes through another member
         assert await call("maintenance/transfer-leadership", targetID=target) == {}
+
         after = await call("maintenance/status")
         term = int(after["raftTerm"])
         assert term >= int(before["raftTerm"]) + 2
         # On a busy machine, the members may have replaced the new leader already.
         assert after["leader"] == after["header"]["member_id"] == ids[(term - 1) % len(ids)]
+
         listed = await call("cluster/member/list")
         with_url = [member["ID"] for member in listed["members"] if "clientURLs" in member]
         assert with_url == [listed["header"]["member_id"]]
         previous = ids[ids.index(after["leader"]) - 1]
-        for other, text in ((previous, "only once in"), ("1", "bad leader transferee")):
-            refusal = await call("maintenance/transfer-leadership", targetID=other)
+        for member_id, text in ((previous, "only once in"), ("1", "bad leader transferee")):
+            refusal = await call("maintenance/transfer-leadership", targetID=member_id)
             assert text in refusal["message"]
+
+
+async def status_of(url: str) -> int:
+    status, _ = await get(url)
+    return status
 
 
 @pytest.mark.thorough
 async def test_the_probes_port_serves_readiness_and_metrics(directory: Path) -> None:
     probes = f"127.0.0.1:{free_port()}"
     async with gateway_process(directory, "--probes", probes), asyncio.timeout(60):
-        while (await get(f"http://{probes}/readyz"))[0] != 200:
+        while await status_of(f"http://{probes}/readyz") != 200:
             pass  # each check takes a tenth of a second
-        assert "dwcp_gateway_replicas_connected" in (await get(f"http://{probes}/metrics"))[1]
+        _, metrics = await get(f"http://{probes}/metrics")
+        assert "dwcp_gateway_replicas_connected" in metrics
 
 
 @pytest.mark.slow
@@ -178,21 +201,24 @@ async def test_a_gateway_without_its_replicas_is_live_but_not_ready(tmp_path: Pa
         process_cluster(tmp_path) as (processes, data),
         gateway_process(data, "--probes", probes),
     ):
-        assert (await get(f"http://{probes}/readyz"))[0] == 200
+        assert await status_of(f"http://{probes}/readyz") == 200
         for place in processes.places:
             processes.kill(place)
         status, body = await get(f"http://{probes}/readyz")
-        assert (status, json.loads(body)["ready"]) == (503, False)
-        assert (await get(f"http://{probes}/livez"))[0] == 200
+        assert status == 503
+        assert json.loads(body)["ready"] is False
+        assert await status_of(f"http://{probes}/livez") == 200
 
 
 def test_unusable_tls_files_are_refused_at_the_start(tmp_path: Path) -> None:
     files = Authority(tmp_path).issue("gateway")
     certificate = ["gateway", "--tls-certificate", str(files.certificate)]
-    done = CliRunner().invoke(command, certificate)
-    assert (done.exit_code, "--tls-key" in done.output) == (2, True)
-    done = CliRunner().invoke(command, [*certificate, "--tls-key", str(files.certificate)])
-    assert (done.exit_code, "cannot be used" in done.output) == (2, True)
+    result = CliRunner().invoke(command, certificate)
+    assert result.exit_code == 2
+    assert "--tls-key" in result.output
+    result = CliRunner().invoke(command, [*certificate, "--tls-key", str(files.certificate)])
+    assert result.exit_code == 2
+    assert "cannot be used" in result.output
 
 
 @pytest.mark.slow

@@ -91,6 +91,7 @@ async def test_a_cancelled_call_is_withdrawn_and_counted() -> None:
         await until(lambda: not open_calls(gateway.client), what="the call is withdrawn")
         with pytest.raises(asyncio.CancelledError):
             await waiting
+
         put = 'grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary"'
         assert counts(gateway) == [
             f"grpc_server_started_total{{{put}}} 2.0",

@@ -43,11 +43,13 @@ async def test_etcdctl_uses_keys_transactions_and_compaction(ctl: Etcdctl) -> No
     assert await ctl.run("get", "foo", "--prefix") == ["foo", "bar", "foo1", "bar1"]
     assert await ctl.run("get", "foo", "--print-value-only", "--rev", "2") == ["bar"]
     assert await ctl.run("get", "", "--prefix", "--count-only", "-w", "fields") != []
-    done = await ctl.run(
+
+    lines = await ctl.run(
         "txn", stdin=b'value("foo") = "bar"\n\nput foo changed\nget foo1\n\nput foo no\n\n'
     )
-    assert done == ["SUCCESS", "", "OK", "", "foo1", "bar1"]
+    assert lines == ["SUCCESS", "", "OK", "", "foo1", "bar1"]
     assert await ctl.run("del", "foo", "--prev-kv") == ["1", "foo", "changed"]
+
     revision = (await ctl.json("get", "foo"))["header"]["revision"]
     assert await ctl.run("compaction", str(revision)) == [f"compacted revision {revision}"]
     problem = await ctl.fails("get", "foo1", "--rev", "2")
@@ -61,8 +63,8 @@ async def test_etcdctl_watches_keys(ctl: Etcdctl) -> None:
     assert [await line_of(watching) for _ in range(3)] == ["PUT", "w/1", "one"]
     await ctl.run("put", "other", "x")
     await ctl.run("put", "w/1", "two")
-    seen = [await line_of(watching) for _ in range(5)]
-    assert seen == ["PUT", "w/1", "one", "w/1", "two"]
+    lines = [await line_of(watching) for _ in range(5)]
+    assert lines == ["PUT", "w/1", "one", "w/1", "two"]
     await ctl.run("del", "w/1")
     assert [await line_of(watching) for _ in range(3)] == ["DELETE", "w/1", "two"]
     await end(watching)
@@ -72,18 +74,21 @@ async def test_etcdctl_watches_keys(ctl: Etcdctl) -> None:
 
 async def test_etcdctl_grants_renews_and_revokes_leases(ctl: Etcdctl) -> None:
     (granted,) = await ctl.run("lease", "grant", "60")
-    lease = re.fullmatch(r"lease ([0-9a-f]+) granted with TTL\(60s\)", granted)
-    assert lease is not None
-    await ctl.run("put", "k", "v", "--lease", lease[1])
-    (kept,) = await ctl.run("lease", "keep-alive", "--once", lease[1])
-    assert kept == f"lease {lease[1]} keepalived with TTL(60)"
-    (lifetime,) = await ctl.run("lease", "timetolive", lease[1], "--keys")
+    match = re.fullmatch(r"lease ([0-9a-f]+) granted with TTL\(60s\)", granted)
+    assert match is not None
+    lease = match[1]
+    await ctl.run("put", "k", "v", "--lease", lease)
+
+    (renewed,) = await ctl.run("lease", "keep-alive", "--once", lease)
+    assert renewed == f"lease {lease} keepalived with TTL(60)"
+    (lifetime,) = await ctl.run("lease", "timetolive", lease, "--keys")
     assert "granted with TTL(60s)" in lifetime
     assert "attached keys([k])" in lifetime
-    assert await ctl.run("lease", "list") == ["found 1 leases", lease[1]]
-    assert await ctl.run("lease", "revoke", lease[1]) == [f"lease {lease[1]} revoked"]
+    assert await ctl.run("lease", "list") == ["found 1 leases", lease]
+
+    assert await ctl.run("lease", "revoke", lease) == [f"lease {lease} revoked"]
     assert await ctl.run("get", "k") == []
-    assert "requested lease not found" in await ctl.fails("lease", "revoke", lease[1])
+    assert "requested lease not found" in await ctl.fails("lease", "revoke", lease)
 
 
 async def test_etcdctl_locks_and_elects(ctl: Etcdctl) -> None:
@@ -94,12 +99,14 @@ async def test_etcdctl_locks_and_elects(ctl: Etcdctl) -> None:
     waiting = asyncio.create_task(line_of(second))
     assert (await ctl.run("get", "mutex", "--prefix", "--sort-by=CREATE"))[0] == held
     assert not waiting.done()
+
     await end(first)
     assert (await waiting).startswith("mutex/")
     await end(second)
     leading = await ctl.start("elect", "post", "me")
     key = await line_of(leading)
     assert await line_of(leading) == "me"
+
     listening = await ctl.start("elect", "--listen", "post")
     assert [await line_of(listening) for _ in range(2)] == [key, "me"]
     await end(listening)
@@ -133,27 +140,32 @@ async def test_etcdctl_and_the_python_client_share_an_election(
     ctl: Etcdctl, gateway: Running
 ) -> None:
     client = gateway.client
-    theirs = await ctl.start("elect", "post", "go")
-    key = await line_of(theirs)
-    ours = client.election("post", "python")
-    leader = await ours.leader()
+    first_leader = await ctl.start("elect", "post", "go")
+    key = await line_of(first_leader)
+    election = client.election("post", "python")
+    leader = await election.leader()
     assert leader is not None
-    assert (leader.key.decode(), leader.value) == (key, b"go")
+    assert leader.key.decode() == key
+    assert leader.value == b"go"
+
     listening = await ctl.start("elect", "--listen", "post")
     assert [await line_of(listening) for _ in range(2)] == [key, "go"]
     async with client.watch(prefix="post/") as joined:
-        elected = asyncio.create_task(ours.__aenter__())
+        elected = asyncio.create_task(election.__aenter__())
         await anext(joined)
         successor = await ctl.start("elect", "post", "go again")
         await anext(joined)
     assert not elected.done()
-    await end(theirs)
+
+    await end(first_leader)
     await elected
-    assert [await line_of(listening) for _ in range(2)] == [ours.key.decode(), "python"]
-    await ours.proclaim("ready")
-    assert [await line_of(listening) for _ in range(2)] == [ours.key.decode(), "ready"]
-    await ours.__aexit__(None, None, None)
-    assert [await line_of(successor) for _ in range(2)][1] == "go again"
+    assert [await line_of(listening) for _ in range(2)] == [election.key.decode(), "python"]
+    await election.proclaim("ready")
+    assert [await line_of(listening) for _ in range(2)] == [election.key.decode(), "ready"]
+
+    await election.__aexit__(None, None, None)
+    await line_of(successor)  # its key
+    assert await line_of(successor) == "go again"
     await end(listening)
     await end(successor)
 
@@ -162,14 +174,17 @@ async def test_etcdctl_shows_status_and_members(ctl: Etcdctl, gateway: Running) 
     await ctl.run("put", "kept", "v" * 10_000)
     await ctl.run("put", "kept2", "v")
     (status,) = await ctl.json("endpoint", "status")
-    assert (status["Status"]["version"], status["Status"]["header"]["revision"]) == ("3.6.0", 3)
+    assert status["Status"]["version"] == "3.6.0"
+    assert status["Status"]["header"]["revision"] == 3
     assert "is healthy" in " ".join(await ctl.run("endpoint", "health"))
+
     (hashed,) = await ctl.json("endpoint", "hashkv")
     assert hashed["HashKV"]["hash"] > 0
     assert "Finished defragmenting" in (await ctl.run("defrag"))[0]
     assert await ctl.run("alarm", "list") == []
+
     leader = (await ctl.json("endpoint", "status"))[0]["Status"]["leader"]
-    assert leader in [one["ID"] for one in (await ctl.json("member", "list"))["members"]]
+    assert leader in [member["ID"] for member in (await ctl.json("member", "list"))["members"]]
     listed = (await ctl.json("member", "list"))["members"]
     names = [member.name for member in gateway.client.genesis.members]
     assert [member["name"] for member in listed] == names
@@ -184,6 +199,7 @@ async def test_etcdctl_manages_users_and_roles(ctl: Etcdctl, gateway: Running) -
     await ctl.run("user", "add", "ann", "--new-user-password", "secret")
     await ctl.run("user", "grant-role", "ann", "web")
     assert "Authentication Enabled" in await ctl.run("auth", "enable"), "it gives root its role"
+
     root = ("--user", "root:secret")
     ann = ("--user", "ann:secret")
     assert await ctl.run(*root, "user", "get", "ann") == ["User: ann", "Roles: web"]
@@ -193,6 +209,7 @@ async def test_etcdctl_manages_users_and_roles(ctl: Etcdctl, gateway: Running) -
     assert "permission denied" in await ctl.fails(*ann, "get", "a")
     assert "permission denied" in await ctl.fails(*ann, "watch", "a")
     assert "user name is empty" in await ctl.fails("get", "web/a")
+
     await ctl.run(*root, "user", "passwd", "ann", "--interactive=false", stdin=b"new\n")
     assert "invalid user ID or password" in await ctl.fails(*ann, "get", "web/a")
     assert await ctl.run(*root, "auth", "disable") == ["Authentication Disabled"]
@@ -209,10 +226,12 @@ async def test_etcdctl_logs_in_as_a_user_from_a_file(etcdctl: Path, tmp_path: Pa
         assert await ctl.run(*ann, "get", "web/a") == ["web/a", "x"]
         assert "permission denied" in await ctl.fails(*ann, "put", "ci/a", "x")
         assert "user name is empty" in await ctl.fails("get", "web/a")
+
         wrong = await ctl.fails("--user", "ann:wrong", "get", "web/a")
         assert "authentication failed, invalid user ID or password" in wrong
         status = await ctl.run("--user", "root:root", "auth", "status")
         assert status[0] == "Authentication Status: true"
+
         watching = await ctl.start(*ann, "watch", "web/a", "--rev=1")
         assert [await line_of(watching) for _ in range(3)] == ["PUT", "web/a", "x"]
         await end(watching)
@@ -240,15 +259,23 @@ async def test_etcd_restores_a_snapshot_of_dwcp(
         after = await etcd.json("get", "", "--prefix")
         assert after["kvs"] == before["kvs"]
         assert after["header"]["revision"] == before["header"]["revision"]
+
         (lifetime,) = await etcd.run("lease", "timetolive", lease, "--keys")
         assert "attached keys([leased])" in lifetime
         await etcd.run("put", "next", "v")
 
 
 @asynccontextmanager
-async def etcd_from(programs: Path, snapshot: Path, place: Path) -> AsyncIterator[str]:
+async def etcd_from(programs: Path, snapshot: Path, directory: Path) -> AsyncIterator[str]:
     peer, client = (f"http://127.0.0.1:{free_port()}" for _ in range(2))
-    names = ("--name", "one", "--initial-cluster", f"one={peer}", "--data-dir", str(place / "etcd"))
+    names = (
+        "--name",
+        "one",
+        "--initial-cluster",
+        f"one={peer}",
+        "--data-dir",
+        str(directory / "etcd"),
+    )
     restored = await asyncio.create_subprocess_exec(
         programs / "etcdutl",
         "snapshot",

@@ -38,12 +38,13 @@ async def results(program: Path, url: str, report: Path) -> list[tuple[str, bool
 async def test_the_gateway_passes_at_least_as_many_cases_as_etcd(tmp_path: Path) -> None:
     h2spec = ensure("h2spec") / "h2spec"
     async with running() as gateway, etcd_server(tmp_path) as etcd:
-        ours, theirs = await asyncio.gather(
+        gateway_cases, etcd_cases = await asyncio.gather(
             results(h2spec, gateway.url, tmp_path / "gateway.xml"),
             results(h2spec, etcd.url, tmp_path / "etcd.xml"),
         )
-    passed, by_etcd = (sum(ok for _, ok in cases) for cases in (ours, theirs))
+    passed = sum(ok for _, ok in gateway_cases)
+    by_etcd = sum(ok for _, ok in etcd_cases)
     print(f"of {CASES} cases, the gateway passes {passed} and etcd {by_etcd}")
-    assert len(ours) == len(theirs) == CASES
-    assert {name for name, ok in ours if not ok} == FAILING
+    assert len(gateway_cases) == len(etcd_cases) == CASES
+    assert {name for name, ok in gateway_cases if not ok} == FAILING
     assert passed >= by_etcd > CASES // 2

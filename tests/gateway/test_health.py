@@ -44,16 +44,18 @@ async def test_health_follows_alarms_and_outages(
 
     async with aiohttp.ClientSession(gateway.url) as http, asyncio.timeout(60):
         watching = watch(HealthCheckRequest())
-        other = HealthCheckRequest(service="other")
+        unknown = HealthCheckRequest(service="other")
         assert (await watching.read()).status == SERVING
-        assert (await watch(other).read()).status == HealthCheckResponse.SERVICE_UNKNOWN
-        assert await check(other).code() is grpc.StatusCode.NOT_FOUND
+        assert (await watch(unknown).read()).status == HealthCheckResponse.SERVICE_UNKNOWN
+        assert await check(unknown).code() is grpc.StatusCode.NOT_FOUND
         assert await answers() == (SERVING, 200, 200, 200, 200, 200)
+
         await alarm("ACTIVATE", "NOSPACE")
         assert await answers() == (SERVING, 503, 200, 200, 200, 200)
         await alarm("ACTIVATE", "CORRUPT")
         assert await answers() == (NOT_SERVING, 503, 503, 503, 200, 200)
         assert (await watching.read()).status == NOT_SERVING
+
         await alarm("DEACTIVATE", "CORRUPT")
         assert (await watching.read()).status == SERVING
         for node in gateway.loopback.nodes:

@@ -61,8 +61,8 @@ def test_objects_are_split_wherever_the_parts_of_a_body_end() -> None:
     body = b"".join(objects) + b' {"c"'
     for size in (1, 2, 3, len(body)):
         splitter = ObjectSplitter()
-        parts = (body[at : at + size] for at in range(0, len(body), size))
-        assert [one for part in parts for one in splitter.feed(part)] == objects
+        parts = (body[offset : offset + size] for offset in range(0, len(body), size))
+        assert [found for part in parts for found in splitter.feed(part)] == objects
         assert splitter.rest == b' {"c"'
     with pytest.raises(BadMessageError):
         list(ObjectSplitter().feed(b"[] "))

@@ -86,8 +86,10 @@ def test_no_error_adds_to_a_text_of_etcd(peer: Callable[[str], Path]) -> None:
     """Go's `errors.Is` compares whole texts. etcd's are all in its program."""
     program = (peer("etcd") / "server").read_bytes()
     folders = ("client/dwcp", "gateway", "replica")
-    sources = (path.read_text() for one in folders for path in (PROJECT / one).rglob("*.py"))
-    nodes = (node for one in sources if "etcdserver: " in one for node in ast.walk(ast.parse(one)))
+    paths = (path for folder in folders for path in (PROJECT / folder).rglob("*.py"))
+    sources = (path.read_text() for path in paths)
+    trees = (ast.parse(source) for source in sources if "etcdserver: " in source)
+    nodes = (node for tree in trees for node in ast.walk(tree))
     texts = {str(node.value) for node in nodes if isinstance(node, ast.Constant)}
     errors = {text for text in texts if text.startswith("etcdserver: ")}
     assert len(errors) > 20

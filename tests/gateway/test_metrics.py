@@ -19,7 +19,7 @@ async def scrape(gateway: Running) -> dict[str, float]:
     """The sum of each metric's samples."""
     _, text = await get(f"http://{gateway.address}/metrics")
     families = text_string_to_metric_families(text)
-    return {family.name: sum(one.value for one in family.samples) for family in families}
+    return {family.name: sum(sample.value for sample in family.samples) for family in families}
 
 
 async def test_the_messages_of_all_kinds_of_calls_are_counted() -> None:
@@ -38,6 +38,7 @@ async def test_the_messages_of_all_kinds_of_calls_are_counted() -> None:
         asked_bytes = sum(request.ByteSize() for request in requests.values())
         assert found["etcd_network_client_grpc_received_bytes"] == asked_bytes
         assert found["etcd_network_client_grpc_sent_bytes"] == sum(map(len, answers))
+
         await post(f"http://{gateway.address}/v3/kv/put", key=b64("k"))
         await post(f"http://{gateway.address}/v3/lease/keepalive", ID=1)
         await post(f"http://{gateway.address}/v3/kv/put")  # an error is not a message

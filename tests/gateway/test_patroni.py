@@ -32,17 +32,21 @@ async def test_three_nodes_fail_over_and_switch_over(
 
     async with process_cluster(tmp_path) as (processes, data), gateway_process(data) as gateway:
         with Patroni(programs, gateway.address) as patroni:
-            await asyncio.to_thread(use, patroni, processes, tell)
+            await asyncio.to_thread(fail_over_and_switch_over, patroni, processes, tell)
 
 
-def use(patroni: Patroni, processes: Processes, tell: Callable[[str], None]) -> None:
+def fail_over_and_switch_over(
+    patroni: Patroni, processes: Processes, tell: Callable[[str], None]
+) -> None:
     patroni.start("pg0")
     patroni.wait("the first node leads", lambda: patroni.leader() == "pg0", 90)
     patroni.start("pg1", "pg2")
     patroni.wait("the others follow", lambda: replicas(patroni) == 2, 90)
     patroni.sql("pg0", "create table kept (value int); insert into kept values (7)")
     table = "select to_regclass('kept')"  # replication is asynchronous
-    patroni.wait("both have it", lambda: all(patroni.sql(n, table) for n in ("pg1", "pg2")), 60)
+    patroni.wait(
+        "both have it", lambda: all(patroni.sql(node, table) for node in ("pg1", "pg2")), 60
+    )
 
     patroni.node("pg0").kill()
     processes.kill(processes.places[0])
@@ -54,14 +58,14 @@ def use(patroni: Patroni, processes: Processes, tell: Callable[[str], None]) -> 
     assert leader is not None
     assert patroni.sql(leader, "select value from kept") == "7"
 
-    other = "pg1" if leader == "pg2" else "pg2"
+    candidate = "pg1" if leader == "pg2" else "pg2"
     patroni.wait("the other node follows it", lambda: replicas(patroni) == 1, 60)
-    patroni.control("switchover", SCOPE, "--leader", leader, "--candidate", other, "--force")
-    patroni.wait("it leads", lambda: patroni.leader() == other, 60)
+    patroni.control("switchover", SCOPE, "--leader", leader, "--candidate", candidate, "--force")
+    patroni.wait("it leads", lambda: patroni.leader() == candidate, 60)
     patroni.wait(
-        "it is promoted", lambda: patroni.sql(other, "select pg_is_in_recovery()") == "f", 60
+        "it is promoted", lambda: patroni.sql(candidate, "select pg_is_in_recovery()") == "f", 60
     )
-    patroni.sql(other, "insert into kept values (8)")
+    patroni.sql(candidate, "insert into kept values (8)")
 
 
 def replicas(patroni: Patroni) -> int:

@@ -50,14 +50,18 @@ STALL_S_MAX = 0.5
 CANCEL = (8).to_bytes(4)
 
 
-def opened(client: RawClient, count: int, path: str = RANGE, then: bytes | None = None) -> bytes:
-    """Frames that open streams. `then` is the code with which each is reset at once."""
-    blocks = client.headers(path), client.headers(path)
-    return b"".join(
-        frame(HEADERS, END_HEADERS, number, blocks[number > 1])
-        + (b"" if then is None else frame(RST_STREAM, 0, number, then))
-        for number in range(1, 2 * count, 2)
-    )
+def opened(client: RawClient, count: int, path: str = RANGE, reset: bytes | None = None) -> bytes:
+    """Frames that open streams. `reset` is the code with which each is reset at once."""
+    # Header compression makes every block after the first one shorter.
+    first_block = client.headers(path)
+    later_block = client.headers(path)
+    frames = []
+    for number in range(1, 2 * count, 2):
+        block = first_block if number == 1 else later_block
+        frames.append(frame(HEADERS, END_HEADERS, number, block))
+        if reset is not None:
+            frames.append(frame(RST_STREAM, 0, number, reset))
+    return b"".join(frames)
 
 
 def window(size: int) -> bytes:
@@ -92,21 +96,31 @@ async def no_stall() -> AsyncIterator[None]:
 
 
 async def reset_code(client: RawClient) -> int:
-    while (received := await client.frame())[0] != RST_STREAM:
-        pass
-    return int.from_bytes(received[3])
+    while True:
+        kind, _, _, payload = await client.frame()
+        if kind == RST_STREAM:
+            return int.from_bytes(payload)
 
 
 FLOODS: dict[str, Callable[[RawClient], bytes]] = {
-    "rapid-reset": lambda c: opened(c, 5000, WATCH, CANCEL),
-    "rapid-reset-of-json": lambda c: b"".join(
-        frame(HEADERS, END_HEADERS | END_STREAM, n, c.headers("/version", **{"content-type": "a"}))
-        + frame(RST_STREAM, 0, max(1, n - 300), CANCEL)
-        for n in range(1, 3000, 2)
+    "rapid-reset": lambda client: opened(client, 5000, WATCH, CANCEL),
+    "rapid-reset-of-json": lambda client: b"".join(
+        frame(
+            HEADERS,
+            END_HEADERS | END_STREAM,
+            stream,
+            client.headers("/version", **{"content-type": "a"}),
+        )
+        + frame(RST_STREAM, 0, max(1, stream - 300), CANCEL)
+        for stream in range(1, 3000, 2)
     ),
-    "one-long-settings": lambda c: opened(c, 5000) + frame(SETTINGS, 0, 0, window(9) * 2730) * 4,
-    "many-settings": lambda c: opened(c, 5000) + frame(SETTINGS, 0, 0, window(9)) * 5000,
-    "window-updates": lambda c: opened(c, 5000) + frame(http2.WINDOW_UPDATE, 0, 0, CANCEL) * 10_000,
+    "one-long-settings": lambda client: (
+        opened(client, 5000) + frame(SETTINGS, 0, 0, window(9) * 2730) * 4
+    ),
+    "many-settings": lambda client: opened(client, 5000) + frame(SETTINGS, 0, 0, window(9)) * 5000,
+    "window-updates": lambda client: (
+        opened(client, 5000) + frame(http2.WINDOW_UPDATE, 0, 0, CANCEL) * 10_000
+    ),
 }
 
 
@@ -194,9 +208,9 @@ async def test_a_client_that_does_not_read_is_disconnected(size: int) -> None:
             *(frame(DATA, END_STREAM, number, RANGE_MESSAGE) for number in range(1, 80, 2)),
         )
         name = "dwcp_refusals_total"
-        reason = {"limit": "too-much-memory", "owner": "other"}
+        labels = {"limit": "too-much-memory", "owner": "other"}
         await until(
-            lambda: gateway.metrics.registry.get_sample_value(name, reason), what="eviction"
+            lambda: gateway.metrics.registry.get_sample_value(name, labels), what="eviction"
         )
 
 
@@ -214,7 +228,9 @@ async def open_watches(client: RawClient, count: int, encoding: str) -> None:
 
 async def read_data(client: RawClient, count: int) -> None:
     while count:
-        count -= (await client.frame())[0] == DATA
+        kind, _, _, _ = await client.frame()
+        if kind == DATA:
+            count -= 1
 
 
 @pytest.mark.parametrize("encoding", ["identity", "gzip"])
@@ -234,9 +250,9 @@ async def test_an_event_for_many_streams_is_not_kept_beyond_the_memory_limit(
         await open_watches(client, 100, encoding)
         await gateway.client.put(b"k", bytes(500_000))
         name = "dwcp_refusals_total"
-        reason = {"limit": "too-much-memory", "owner": "other"}
+        labels = {"limit": "too-much-memory", "owner": "other"}
         await until(
-            lambda: gateway.metrics.registry.get_sample_value(name, reason), what="eviction"
+            lambda: gateway.metrics.registry.get_sample_value(name, labels), what="eviction"
         )
     assert sum(queued) < 25_000_000
 
@@ -258,8 +274,12 @@ async def test_answers_are_compressed_in_turns_and_then_forgotten(
         loop.call_soon(at_once.clear)
         return compressobj(*arguments, **keywords)
 
+    def record_and_frame(answer: Any) -> bytes:
+        answers.append(answer)
+        return framed(answer)
+
     monkeypatch.setattr(zlib, "compressobj", compressor)
-    monkeypatch.setattr(rpc, "framed", lambda one: answers.append(one) or framed(one))  # type: ignore[func-returns-value]
+    monkeypatch.setattr(rpc, "framed", record_and_frame)
     async with running(limits=limits) as gateway, raw_client(gateway) as client:
         await open_watches(client, 20, "gzip")
         await gateway.client.put(b"k", bytes(20_000))
@@ -306,10 +326,10 @@ async def test_no_body_is_awaited_from_a_caller_without_credentials() -> None:
 @pytest.mark.thorough
 async def test_the_console_takes_only_a_small_body_from_strangers(tmp_path: Path) -> None:
     async with cluster(tmp_path) as members:
-        here = await members.gateway(file=False)
-        await here.enable()
+        gateway = await members.gateway(file=False)
+        await gateway.enable()
         for size, too_large in ((16_384, False), (40_000, True)):
-            async with here.console("login", "", {"name": "", "password": "x" * size}) as answer:
+            async with gateway.console("login", "", {"name": "", "password": "x" * size}) as answer:
                 assert (answer.status == 413) == too_large
 
 
@@ -318,7 +338,8 @@ async def test_callers_of_health_share_checks_that_began_after_they_asked() -> N
     may_end = asyncio.Event()
 
     async def check() -> str:
-        began.append(number := len(began))
+        number = len(began)
+        began.append(number)
         await may_end.wait()
         return str(number)
 
@@ -327,7 +348,9 @@ async def test_callers_of_health_share_checks_that_began_after_they_asked() -> N
     await until(lambda: began, what="the first check")
     late = asyncio.gather(*(shared.result() for _ in range(100)))
     may_end.set()
-    assert (set(await early), set(await late), began) == ({"0"}, {"1"}, [0, 1])
+    assert set(await early) == {"0"}
+    assert set(await late) == {"1"}
+    assert began == [0, 1]
 
 
 @pytest.mark.slow
@@ -339,8 +362,13 @@ async def test_a_flood_of_health_checks_does_not_fill_the_log() -> None:
                 return answer.status
 
         checks = []
-        ask = gateway.client.store_status
-        gateway.client.store_status = lambda **how: checks.append(1) or ask(**how)  # type: ignore[method-assign,func-returns-value]
+        store_status = gateway.client.store_status
+
+        def counted_status(**options: Any) -> Any:
+            checks.append(1)
+            return store_status(**options)
+
+        gateway.client.store_status = counted_status
         assert set(await asyncio.gather(*(status() for _ in range(100)))) == {200}
         assert len(checks) < 50
 
@@ -353,15 +381,15 @@ async def test_the_last_request_of_an_idle_json_stream_counts(is_socket: bool) -
     async with (
         running(limits=limits) as gateway,
         aiohttp.ClientSession(gateway.url) as http,
-        AsyncExitStack() as kept,
+        AsyncExitStack() as stack,
     ):
         with suppress(aiohttp.ClientError):
             for _ in range(4):
                 if is_socket:
-                    socket = await kept.enter_async_context(http.ws_connect("/v3/watch"))
+                    socket = await stack.enter_async_context(http.ws_connect("/v3/watch"))
                     await socket.send_json(body)
                     await socket.receive()
                 else:
-                    await kept.enter_async_context(http.post("/v3/watch", json=body))
-        reason = {"limit": "too-much-memory", "owner": "other"}
-        assert gateway.metrics.registry.get_sample_value("dwcp_refusals_total", reason)
+                    await stack.enter_async_context(http.post("/v3/watch", json=body))
+        labels = {"limit": "too-much-memory", "owner": "other"}
+        assert gateway.metrics.registry.get_sample_value("dwcp_refusals_total", labels)

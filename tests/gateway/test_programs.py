@@ -371,11 +371,11 @@ def test_every_command_of_etcdctl_works_or_is_refused(
     program = ensure("etcd") / "etcdctl"
     environment = {**os.environ, "ETCDCTL_ENDPOINTS": endpoint.address}
     environment |= {"ETCDCTL_DIAL_TIMEOUT": "20s", "ETCDCTL_COMMAND_TIMEOUT": "20s"}
-    known = {"LEASE": "", "FILE": str(tmp_path / "keys.db")}
+    placeholders = {"LEASE": "", "FILE": str(tmp_path / "keys.db")}
     inputs = {"txn": 'version("a") = "0"\n\nput b 1\n\nput b 2\n\n', "user": "secret\n"}
 
     def words(line: str) -> list[str]:
-        return [program.as_posix(), *(known.get(word, word) for word in line.split())]
+        return [program.as_posix(), *(placeholders.get(word, word) for word in line.split())]
 
     def written() -> str:
         """The revision of a new write."""
@@ -384,9 +384,9 @@ def test_every_command_of_etcdctl_works_or_is_refused(
         )
         return str(json.loads(put.stdout)["header"]["revision"])
 
-    known["REVISION"] = written()
+    placeholders["REVISION"] = written()
     for line, wanted in COMMANDS:
-        done = subprocess.run(
+        result = subprocess.run(
             words(line),
             input=inputs.get(line.split()[0], ""),
             env=environment,
@@ -395,15 +395,17 @@ def test_every_command_of_etcdctl_works_or_is_refused(
             timeout=RUN_S,
             check=False,
         )
-        output = done.stdout + done.stderr
+        output = result.stdout + result.stderr
         assert wanted in output, (line, output)
-        assert (done.returncode != 0) == (wanted in (REFUSED, NO_MEMBER)), (line, output)
+        assert (result.returncode != 0) == (wanted in (REFUSED, NO_MEMBER)), (line, output)
         if line.startswith("lease grant"):
-            known["LEASE"] = output.split()[1]
-    known["REVISION"] = written()
+            placeholders["LEASE"] = output.split()[1]
+
+    placeholders["REVISION"] = written()
     for line, wanted in ENDLESS.values():
         with started(words(line), wanted, env=environment):
             pass
+
     listed = subprocess.run([program, "help"], capture_output=True, text=True, check=True).stdout
     commands = re.findall(r"^  ([a-z -]+?)\t", listed.split("OPTIONS")[0], re.MULTILINE)
     tried = {" ".join(words) for line, _ in COMMANDS for words in prefixes(line)}

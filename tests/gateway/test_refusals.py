@@ -61,7 +61,8 @@ async def test_too_many_leases_to_list() -> None:
 
     with pytest.raises(errors.Refused) as refused:
         await User().visible(LeaseLeasesResponse(tuple(range(LISTED_LEASES_MAX + 1))))
-    (metrics := GatewayMetrics()).failed(refused.value)
+    metrics = GatewayMetrics()
+    metrics.failed(refused.value)
     assert counted(metrics) == 1
 
 

@@ -105,6 +105,7 @@ async def test_a_renewed_certificate_is_served_without_a_restart(
         async with http.get(url, ssl=trust) as response:
             assert response.status == 200
         assert await put(port, tmp_path / "ca.crt") is grpc.StatusCode.OK
+
         before = await asyncio.to_thread(served_certificate, port)
         assert before == ssl.PEM_cert_to_DER_cert(files.certificate.read_text())
 
@@ -113,6 +114,7 @@ async def test_a_renewed_certificate_is_served_without_a_restart(
         new_key = files.key.read_bytes()
         files.key.write_bytes(key)  # only half of the pair is new, so the old one stays in use
         assert await asyncio.to_thread(served_certificate, port) == before
+
         files.key.write_bytes(new_key)
         after = ssl.PEM_cert_to_DER_cert(files.certificate.read_text())
         assert after != before
@@ -205,7 +207,9 @@ async def test_grpc_and_json_work_through_a_proxy(tmp_path: Path, name: str) -> 
         proxy = await asyncio.create_subprocess_exec(program, *options, "config", cwd=tmp_path)
         try:
             sockets = psutil.Process(proxy.pid).net_connections
-            await until(lambda: any(s.status == "LISTEN" for s in sockets()), what="it listens")
+            await until(
+                lambda: any(entry.status == "LISTEN" for entry in sockets()), what="it listens"
+            )
             assert await put(front, tmp_path / "ca.crt") is grpc.StatusCode.OK
             url = f"https://127.0.0.1:{front}"
             async with http.get(f"{url}/readyz", ssl=trust) as answer:

@@ -40,11 +40,13 @@ async def test_the_watch_quota_covers_all_streams_of_a_caller() -> None:
         second = WatchStream(channel)
         await first.create(bytes(3 * WATCH_BYTES), watch_id=9)
         assert ended(await first.next()) == 9, "long keys count"
+
         for stream in (first, first, second, second, second):
             await stream.create(b"k")
         assert ended(await second.next()) == 2
         await first.ask(cancel_request=pb.WatchCancelRequest(watch_id=0))
         assert (await first.next()).canceled
+
         await second.create(b"again", watch_id=7)
         await gateway.client.put(b"again", b"")
         assert (await second.next()).events, "a cancelled watch has made room"
@@ -61,20 +63,23 @@ async def test_a_caller_with_all_watches_loses_half_of_them_to_another() -> None
         aiohttp.ClientSession(
             gateway.url, connector=aiohttp.TCPConnector(local_addr=("127.0.0.2", 0))
         ) as http,
-        http.ws_connect("/v3/watch") as other,
+        http.ws_connect("/v3/watch") as newcomer,
     ):
         greedy = WatchStream(channel)
         for _ in range(4):
             await greedy.create(b"k")
         for _ in range(3):
-            await other.send_json({"create_request": {"key": "aw=="}})
-        results = [(await other.receive_json(timeout=20))["result"] for _ in range(4)]
-        assert [one.get("cancel_reason") for one in results] == [None] * 3 + [watches.TOO_MANY]
+            await newcomer.send_json({"create_request": {"key": "aw=="}})
+        results = [(await newcomer.receive_json(timeout=20))["result"] for _ in range(4)]
+        assert [result.get("cancel_reason") for result in results] == [None] * 3 + [
+            watches.TOO_MANY
+        ]
         assert [ended(await greedy.next()) for _ in range(2)] == [3, 2]
+
         await gateway.client.put(b"k", b"")
         assert {(await greedy.next()).watch_id for _ in range(2)} == {0, 1}
         for _ in range(2):
-            assert "events" in (await other.receive_json(timeout=20))["result"]
+            assert "events" in (await newcomer.receive_json(timeout=20))["result"]
 
 
 @pytest.mark.thorough
@@ -99,6 +104,7 @@ async def test_a_large_event_is_not_copied_for_watches_whose_caller_does_not_rea
             assert (await anext(responses)).created
         await gateway.client.put(b"k", bytes(100_000))
         assert (await anext(responses)).events
+
         await gateway.client.put(b"other", b"")
         assert len(built) == 1
         assert len({(await anext(responses)).watch_id for _ in range(199)}) == 199

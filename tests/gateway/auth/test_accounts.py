@@ -79,18 +79,18 @@ def test_a_role_allows_only_the_keys_that_it_covers(
 @pytest.mark.thorough
 async def test_a_change_reaches_every_gateway_without_log_entries(tmp_path: Path) -> None:
     async with cluster(tmp_path) as members:
-        one = await members.gateway()
-        other = await members.gateway()
-        await other.ok("kv/range", key=KEY)
-        root, _ = await one.enable()
-        await other.ok("auth/user/add", root, name="bob", password="bob")
-        bob = await one.log_in("bob")
-        await one.ok("auth/user/delete", root, name="bob")
+        first = await members.gateway()
+        second = await members.gateway()
+        await second.ok("kv/range", key=KEY)
+        root, _ = await first.enable()
+        await second.ok("auth/user/add", root, name="bob", password="bob")
+        bob = await first.log_in("bob")
+        await first.ok("auth/user/delete", root, name="bob")
         entries = len(members.loopback.log)
-        await other.becomes(Code.UNAUTHENTICATED, "cluster/member/list", bob)
+        await second.becomes(Code.UNAUTHENTICATED, "cluster/member/list", bob)
         assert len(members.loopback.log) == entries
-        await other.ok("auth/user/add", root, name="bob", password="bob")
-        assert await other.code("cluster/member/list", bob) == Code.UNAUTHENTICATED, (
+        await second.ok("auth/user/add", root, name="bob", password="bob")
+        assert await second.code("cluster/member/list", bob) == Code.UNAUTHENTICATED, (
             "it is another bob"
         )
 
@@ -99,11 +99,13 @@ async def test_a_change_reaches_every_gateway_without_log_entries(tmp_path: Path
 async def test_a_gateway_that_is_behind_lets_no_stranger_change_users(tmp_path: Path) -> None:
     limits = GatewayLimits(accounts_read_s=600, accounts_valid_s=600)
     async with cluster(tmp_path, limits=limits) as members:
-        one, other, third = [await members.gateway() for _ in range(3)]
-        await other.ok("kv/range", key=KEY)
+        first, second, third = [await members.gateway() for _ in range(3)]
+        await second.ok("kv/range", key=KEY)
         await third.ok("kv/range", key=KEY)
-        root, _ = await one.enable()
-        assert await other.code("auth/user/grant", user="ann", role="root") == Code.INVALID_ARGUMENT
+        root, _ = await first.enable()
+        assert (
+            await second.code("auth/user/grant", user="ann", role="root") == Code.INVALID_ARGUMENT
+        )
         await third.ok("kv/range", root, key=KEY)
         assert await third.code("kv/range", key=KEY) == Code.INVALID_ARGUMENT, (
             "the token made it read them"
@@ -115,7 +117,8 @@ async def test_no_delete_compaction_or_alarm_disables_authentication(tmp_path: P
     async with cluster(tmp_path) as members:
         await (await members.gateway()).enable()
         await members.admin.put("a", "")
-        await members.admin.compact((await members.admin.delete("\0", "\0")).header.revision)
+        deleted = await members.admin.delete("\0", "\0")
+        await members.admin.compact(deleted.header.revision)
         await members.admin.execute(AlarmRequest("ACTIVATE", "CORRUPT"))
         gateway = await members.gateway()
         assert await gateway.code("auth/status") == Code.INVALID_ARGUMENT
@@ -135,6 +138,7 @@ async def test_a_gateway_that_may_not_read_the_users_refuses(tmp_path: Path) -> 
             await limited.code("auth/user/add", name="root", password="mine")
             == Code.PERMISSION_DENIED
         )
+
         root, _ = await gateway.enable()
         await limited.becomes(Code.PERMISSION_DENIED, "kv/range", key=KEY)
         assert "admin: true" in (await limited.call("kv/range", root, key=KEY))["message"]
@@ -166,7 +170,7 @@ async def test_a_gateway_that_cannot_read_the_users_answers_nobody(
                 assert answer.status == status, route
         for node in members.loopback.nodes:
             node.deaf = False
-        await gateway.becomes(0, "cluster/member/list", ann)
+        await gateway.becomes(Code.OK, "cluster/member/list", ann)
 
 
 @pytest.mark.thorough
@@ -175,19 +179,21 @@ async def test_members_that_are_behind_cannot_keep_old_users_valid(
 ) -> None:
     """Serializable reads get an old state, as from a liar and a member that is cut off."""
     async with cluster(tmp_path) as members:
-        one = await members.gateway()
-        other = await members.gateway()
+        first = await members.gateway()
+        second = await members.gateway()
         old = Store(members.loopback.members.genesis, records=MemoryRecords())
-        await other.ok("kv/put", key=KEY)
+        await second.ok("kv/put", key=KEY)
         read = Store.read
         monkeypatch.setattr(
             Store,
             "read",
-            lambda new, key, asked: read(old if may_be_old(asked) else new, key, asked),
+            lambda new, key, operations: read(
+                old if may_be_old(operations) else new, key, operations
+            ),
         )
-        store = other.backends.own.accounts
+        store = second.backends.own.accounts
         assert store is not None
-        await one.enable()
+        await first.enable()
         await until(lambda: store.is_known and store.current().enabled, what="it asks a quorum")
 
 
@@ -199,9 +205,9 @@ async def test_damaged_accounts_lock_everyone_out_until_disable_auth(tmp_path: P
         assert "dwcp gateway disable-auth" in (await gateway.call("kv/range", key=KEY))["message"]
         for _ in range(2):  # the second time, root's password is lost
             words = ["gateway", "disable-auth", "--data", str(tmp_path)]
-            done = await asyncio.to_thread(CliRunner().invoke, command, words)
-            assert done.exit_code == 0, done.output
-            await gateway.becomes(0, "kv/range", key=KEY)
+            result = await asyncio.to_thread(CliRunner().invoke, command, words)
+            assert result.exit_code == 0, result.output
+            await gateway.becomes(Code.OK, "kv/range", key=KEY)
             if "users" not in await gateway.ok("auth/user/list"):
                 await gateway.enable()
         assert (await gateway.ok("auth/user/list"))["users"] == ["ann", "root"]
@@ -221,10 +227,12 @@ async def test_the_audit_trail_names_the_user_of_each_call(tmp_path: Path) -> No
     async with cluster(tmp_path) as members:
         gateway = await members.gateway()
         tokens = dict(zip(("root", "ann"), await gateway.enable(), strict=True))
-        puts = (gateway.ok("kv/put", tokens[n], key=b64(f"web/{n}")) for n in [*tokens] * 8)
+        puts = (
+            gateway.ok("kv/put", tokens[user], key=b64(f"web/{user}")) for user in [*tokens] * 8
+        )
         await asyncio.gather(*puts)
         await gateway.ok("auth/user/delete", tokens["root"], name="ann")
         *changes, last = (change for _, change in stored_rows(members.loopback.nodes[0].store))
-    written = {(one.user, one.key) for one in changes if one.operation == "put"}
+    written = {(change.user, change.key) for change in changes if change.operation == "put"}
     assert written == {(b"root", b"web/root"), (b"ann", b"web/ann")}
     assert (last.user, last.detail) == (b"root", ("auth-on", "deleted user ann"))

@@ -34,7 +34,7 @@ FOR_USERS = {
     *(name for name in METHODS if name.startswith(("Lease.", "Lock.", "Election."))),
 }
 """All other methods need root, except logging in."""
-BOTH_KINDS = pytest.mark.parametrize("file", [False, True], ids=["accounts", "user file"])
+both_kinds_of_users = pytest.mark.parametrize("file", [False, True], ids=["accounts", "user file"])
 
 
 async def codes_of(
@@ -55,26 +55,24 @@ async def codes_of(
     return codes
 
 
-@BOTH_KINDS
+@both_kinds_of_users
 async def test_every_method_is_checked_over_every_protocol(tmp_path: Path, *, file: bool) -> None:
     async with cluster(tmp_path) as members:
         gateway = await members.gateway(file=file)
         _, ann = await gateway.enable()
         async with grpc.aio.insecure_channel(gateway.address) as channel:
             for name in sorted(METHODS.keys() - {"Auth.Authenticate"}):
-                assert await codes_of(gateway, channel, name, "x.1.y") == {Code.UNAUTHENTICATED}, (
-                    name
-                )
+                codes = await codes_of(gateway, channel, name, "x.1.y")
+                assert codes == {Code.UNAUTHENTICATED}, name
                 assert await codes_of(gateway, channel, name, "") == {Code.INVALID_ARGUMENT}, name
                 if name not in FOR_USERS:
-                    assert await codes_of(gateway, channel, name, ann) == {
-                        Code.PERMISSION_DENIED
-                    }, name
+                    codes = await codes_of(gateway, channel, name, ann)
+                    assert codes == {Code.PERMISSION_DENIED}, name
         with pytest.raises(errors.Refused, match="permission denied"):
             await gateway.backends.choose("KV.New", Caller(await gateway.log_in("root")))
 
 
-@BOTH_KINDS
+@both_kinds_of_users
 async def test_every_route_of_the_console_is_checked(tmp_path: Path, *, file: bool) -> None:
     async with cluster(tmp_path) as members:
         gateway = await members.gateway(file=file)
@@ -91,9 +89,11 @@ async def test_every_route_of_the_console_is_checked(tmp_path: Path, *, file: bo
                 # The prefix is refused at once. These members have no documents to list.
                 async with gateway.console(f"{name}?prefix={'0' * 300}", token, body) as answer:
                     statuses.append(answer.status)
-            assert statuses[0] == 401, name
-            assert statuses[1] == 403 or name not in ("users", "actions", "preview", "apply"), name
-            assert statuses[2] not in (401, 403), name
+            strangers_status, users_status, roots_status = statuses
+            assert strangers_status == 401, name
+            if name in ("users", "actions", "preview", "apply"):
+                assert users_status == 403, name
+            assert roots_status not in (401, 403), name
         for name in ("keys", "key?key=61"):
             async with gateway.console(name, ann) as answer:
                 assert answer.status == 403, name
@@ -138,11 +138,13 @@ async def test_a_user_cannot_use_the_keys_or_leases_of_another(tmp_path: Path) -
         for path, body in refused:
             answer = await gateway.call(path, ann, **body)
             assert "permission denied" in answer.get("message", ""), (path, body, answer)
+
         async with grpc.aio.insecure_channel(gateway.address) as channel:
             put = pb.PutRequest(key=b"web/a", lease=int(lease))
             txn = pb.TxnRequest(success=[pb.RequestOp(request_put=put)]).SerializeToString()
             call = channel.unary_unary(METHODS["KV.Txn"].path)(txn, metadata=(("token", ann),))
             assert await call.code() is grpc.StatusCode.PERMISSION_DENIED
+
         own = (await gateway.ok("lease/grant", ann, TTL=600))["ID"]
         await gateway.ok("kv/txn", ann, **nested({"request_put": {"key": MINE, "lease": own}}))
         await gateway.ok("kv/put", ann, key=MINE, lease=own)
@@ -152,7 +154,7 @@ async def test_a_user_cannot_use_the_keys_or_leases_of_another(tmp_path: Path) -
 
 
 @pytest.mark.thorough
-@BOTH_KINDS
+@both_kinds_of_users
 async def test_the_console_shows_and_revokes_only_own_leases(tmp_path: Path, *, file: bool) -> None:
     async with cluster(tmp_path) as members:
         gateway = await members.gateway(file=file)
@@ -171,7 +173,7 @@ async def test_the_console_shows_and_revokes_only_own_leases(tmp_path: Path, *, 
 
 
 @pytest.mark.thorough
-@BOTH_KINDS
+@both_kinds_of_users
 async def test_every_user_can_list_the_alarms(tmp_path: Path, *, file: bool) -> None:
     """Otherwise `etcdctl endpoint health` calls a healthy cluster unhealthy."""
     async with cluster(tmp_path) as members:
@@ -222,9 +224,8 @@ async def test_a_stream_from_before_auth_enable_gets_nothing(tmp_path: Path) -> 
             reason = "rpc error: code = InvalidArgument desc = etcdserver: user name is empty"
             assert answer.get("cancel_reason") == reason, answer
         assert (await answer_to(renewing, {"ID": 1}))["error"]["code"] == Code.INVALID_ARGUMENT
-        assert (await answer_to(watching, {"progress_request": {}}))["error"][
-            "code"
-        ] == Code.INVALID_ARGUMENT
+        progress = await answer_to(watching, {"progress_request": {}})
+        assert progress["error"]["code"] == Code.INVALID_ARGUMENT
 
 
 @pytest.mark.thorough
@@ -254,6 +255,7 @@ async def test_an_open_document_ends_with_the_right_to_read_it(tmp_path: Path) -
             edit.set(("title",), "new", "lww")
         with pytest.raises(errors.Refused, match="permission denied"):
             await asyncio.wait_for(anext(versions), WAIT_S)
+
         change = {"name": "a", "edit": {"type": "make", "path": ["text"]}}
         for route, body in (("document?name=a", None), ("document", change)):
             async with gateway.console(route, ann, body) as answer:
@@ -285,6 +287,7 @@ async def test_open_streams_lose_a_right_with_their_user(
         assert "canceled" not in await answer_to(watching, watch(b64("web/b")))
         assert "TTL" in await answer_to(renewing, {"ID": lease})
         assert "kv" in await answer_to(observing, {"name": MINE})
+
         async with (
             members.admin.watch("web/", "web0") as keys,
             gateway.console(f"watch?prefix={b'web/b'.hex()}", ann) as page,
@@ -301,10 +304,12 @@ async def test_open_streams_lose_a_right_with_their_user(
             await members.admin.lease_revoke(int(held["leader"]["lease"]))
             assert b64("new") not in await asyncio.wait_for(page.text(), WAIT_S)
         assert "code" in await asyncio.wait_for(waiting, WAIT_S)
+
         for request in (None, watch(MINE)):
             response = await answer_to(watching, request)
             assert response.get("canceled"), response
         assert "error" in await answer_to(observing)
+
         await members.admin.lease_grant(600, 7)
         await members.admin.put("web/c", "", lease=7)
         assert "error" in await answer_to(renewing, {"ID": 7})
@@ -322,6 +327,7 @@ async def test_only_running_watches_outlast_their_token(
         renewing = await gateway.socket("lease/keepalive", f"Bearer {ann}")
         await gateway.ok("auth/role/add", root, name="other")
         assert gateway.backends.own.accounts is not None
+
         monkeypatch.setattr(gateway.backends.own.accounts.tokens, "_now_s", lambda: 2**40)
         assert await gateway.code("kv/range", ann, key=MINE) == Code.UNAUTHENTICATED
         reason = "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token"
@@ -349,7 +355,8 @@ async def test_rights_are_checked_again_when_the_body_has_arrived(tmp_path: Path
         await begun.wait()
         await gateway.enable()
         enabled.set()
-        assert (await (await slow).json()).get("code") == Code.INVALID_ARGUMENT
+        response = await slow
+        assert (await response.json()).get("code") == Code.INVALID_ARGUMENT
 
 
 @pytest.mark.thorough

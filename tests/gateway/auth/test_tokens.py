@@ -22,20 +22,26 @@ async def test_a_token_needs_the_same_secret_and_expires() -> None:
     def tokens(secret: bytes) -> closing[Tokens]:
         return closing(Tokens(lambda _name: password_hash, lambda: secret, lambda: now_s))
 
-    with tokens(b"same") as one, tokens(b"same") as same, tokens(b"other") as other:
-        token = await one.authenticate("ann", "secret", "", TOKEN_S)
-        assert same.holder(token) == "ann"
+    with (
+        tokens(b"same") as issuer,
+        tokens(b"same") as same_secret,
+        tokens(b"other") as other_secret,
+    ):
+        token = await issuer.authenticate("ann", "secret", "", TOKEN_S)
+        assert same_secret.holder(token) == "ann"
         with pytest.raises(errors.Refused, match="invalid auth token"):
-            other.holder(token)
+            other_secret.holder(token)
+
         for _ in range(3):
             now_s += TOKEN_S - 1
-            assert one.holder(token) == "ann", "each use extends it"
+            assert issuer.holder(token) == "ann", "each use extends it"
         with pytest.raises(errors.Refused, match="invalid auth token"):
-            same.holder(token)
+            same_secret.holder(token)
+
         now_s += TOKEN_S + 1
-        assert one.holder(token, may_be_expired=True) == "ann", "this does not revive it"
+        assert issuer.holder(token, may_be_expired=True) == "ann", "this does not revive it"
         with pytest.raises(errors.Refused, match="invalid auth token"):
-            one.holder(token)
+            issuer.holder(token)
 
 
 @pytest.mark.thorough

@@ -131,12 +131,12 @@ async def test_a_certificate_names_its_user_over_http_and_grpc(members: Cluster)
 @pytest.mark.thorough
 async def test_only_gateways_with_the_same_client_share_tokens(members: Cluster) -> None:
     text = lines(ann="web")
-    one = await members.gateway(file=text)
-    same = await members.gateway(file=text)
-    other = await members.gateway(file=text, client="deploy")
-    ann = await one.log_in("ann")
-    await same.ok("kv/put", ann, key=WEB)
-    assert await other.code("kv/put", ann, key=WEB) == Code.UNAUTHENTICATED
+    issuer = await members.gateway(file=text)
+    same_client = await members.gateway(file=text)
+    other_client = await members.gateway(file=text, client="deploy")
+    ann = await issuer.log_in("ann")
+    await same_client.ok("kv/put", ann, key=WEB)
+    assert await other_client.code("kv/put", ann, key=WEB) == Code.UNAUTHENTICATED
 
 
 @pytest.mark.thorough
@@ -220,10 +220,12 @@ async def test_a_gateway_with_a_file_never_serves_strangers(members: Cluster) ->
         node.deaf = True
     gateway = await members.gateway(file=lines(boss="app"))
     assert await gateway.code("cluster/member/list") == Code.INVALID_ARGUMENT
+
     for node in members.loopback.nodes:
         node.deaf = False
     await until_stored(members, boss="app")
     assert await gateway.code("auth/disable", await gateway.log_in("boss")) == Code.UNIMPLEMENTED
+
     await disable_authentication(members.admin)
     assert await gateway.code("cluster/member/list") == Code.INVALID_ARGUMENT
     rewrite(gateway, "")
@@ -239,11 +241,14 @@ async def test_stored_users_and_file_users_cannot_take_each_others_place(members
     before = await stored(members)
     with_file = await members.gateway(file=f"root:web:{hash_password('other')}\nci:deploy:")
     after = await until_stored(members, root="", ann="", ci="deploy", **{"*": ""})
-    assert (after.users["root"], after.enabled) == (before.users["root"], True)
+    assert after.users["root"] == before.users["root"]
+    assert after.enabled is True
+
     for name in ("root", "ann"):
         login = {"name": name, "password": name}
         assert await with_file.code("auth/authenticate", **login) == Code.INVALID_ARGUMENT
     assert await with_file.code("kv/put", root, key=CI) == Code.UNAUTHENTICATED
+
     for gateway in (plain, with_file):
         assert await gateway.code("kv/put", key=CI) == Code.INVALID_ARGUMENT
     for path, fields in (
@@ -302,21 +307,25 @@ def test_an_invalid_line_is_reported_with_its_number_and_the_fix(text: str, mess
 
 
 def test_gateway_user_prints_a_line_without_the_password() -> None:
-    done = CliRunner().invoke(
+    result = CliRunner().invoke(
         command, ["gateway", "user", "ann", "--client", "web"], input="secret\n"
     )
-    assert done.exit_code == 0, done.output
-    assert "secret" not in done.output
-    user = read_users(done.output, ("web",))["ann"]
-    assert (user.client, matches("secret", user.password)) == ("web", True)
-    done = CliRunner().invoke(
+    assert result.exit_code == 0, result.output
+    assert "secret" not in result.output
+
+    user = read_users(result.output, ("web",))["ann"]
+    assert user.client == "web"
+    assert matches("secret", user.password) is True
+    result = CliRunner().invoke(
         command, ["gateway", "user", "ci", "--client", "web", "--certificate"]
     )
-    assert done.output == "ci:web:\n"
-    done = CliRunner().invoke(command, ["gateway", "user", "a:b", "--client", "web"], input="x\n")
-    assert done.exit_code == 2
-    done = CliRunner().invoke(command, ["gateway", "user", "ann", "--client", "web"], input="")
-    assert (done.exit_code, "standard input" in done.output) == (2, True)
+    assert result.output == "ci:web:\n"
+
+    result = CliRunner().invoke(command, ["gateway", "user", "a:b", "--client", "web"], input="x\n")
+    assert result.exit_code == 2
+    result = CliRunner().invoke(command, ["gateway", "user", "ann", "--client", "web"], input="")
+    assert result.exit_code == 2
+    assert "standard input" in result.output
 
 
 @pytest.mark.slow
@@ -325,12 +334,12 @@ def test_a_gateway_does_not_start_with_an_invalid_file(tmp_path: Path) -> None:
     users = tmp_path / "users"
     options = ["--data", str(tmp_path), "--listen", "127.0.0.1:0"]
     program = "from dwcp_cli import main; main()"
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", program, "gateway", *options, "--users", str(users)],
         capture_output=True,
         text=True,
         timeout=60,
         check=False,
     )
-    assert done.returncode == 5, done.stderr
-    assert "line 1: 'ann' acts as 'deploy', whose key is missing" in done.stderr
+    assert result.returncode == 5, result.stderr
+    assert "line 1: 'ann' acts as 'deploy', whose key is missing" in result.stderr

@@ -33,4 +33,5 @@ async def test_watches_and_leases_continue_on_a_gateway_that_refuses_the_token(
                 break
         for node in members.loopback.nodes:
             node.deaf = True
-        assert (await go.communicate(b"\n"))[0] == b"ok: ErrTimeout\n"
+        output, _ = await go.communicate(b"\n")
+        assert output == b"ok: ErrTimeout\n"

@@ -31,7 +31,8 @@ async def test_it_survives_a_frozen_leader_and_ends_without_a_quorum(
     ):
         assert b"created" in await watch.content.readline()
         async with failed_member(processes, signal.SIGSTOP):
-            assert (await post(f"{gateway.url}/v3/kv/put", key=b64("k")))[0] == 200
+            status, _ = await post(f"{gateway.url}/v3/kv/put", key=b64("k"))
+            assert status == 200
             assert b"events" in await watch.content.readline()
         for place in processes.places[:2]:
             processes.signal(place, signal.SIGSTOP)

@@ -37,9 +37,9 @@ async def members(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
 
 
 async def start(
-    members: Cluster, url: str, *, needs_certificate: bool = False, **how: Any
+    members: Cluster, url: str, *, needs_certificate: bool = False, **options: Any
 ) -> HttpCaller:
-    gateway = await members.gateway(**how)
+    gateway = await members.gateway(**options)
     own = gateway.backends.own
     await until(lambda: all(own.driver.connected.values()), what="connected")
     own.presence.address = url
@@ -98,9 +98,9 @@ async def test_a_liar_with_the_clients_key_cannot_get_the_users_of_a_file(member
     users = user_file()
     first = await start(members, "http://a:1", file=users)
     second = await start(members, "http://b:1", file=users)
-    (seen,) = {group[32:] for group, _ in members.loopback.nodes[0].handler._gateways.values()}
+    (group_id,) = {group[32:] for group, _ in members.loopback.nodes[0].handler._gateways.values()}
     thief = await start(members, "http://thief:1")
-    thief.backends.own.driver.tell_members(GatewayNote(seen, "http://thief:1"))
+    thief.backends.own.driver.tell_members(GatewayNote(group_id, "http://thief:1"))
     await thief.ok("kv/put", key=b64("k"))
     assert await listed(first, await first.log_in("root")) == ["http://a:1", "http://b:1"]
     assert second.user_file is not None
@@ -131,10 +131,13 @@ async def test_only_calls_and_streams_that_require_a_leader_end_without_one(
             assert await call.code() is grpc.StatusCode.UNAVAILABLE
             assert await call.details() == NO_LEADER["message"]
         assert json.loads(await lines.content.read()) == {"error": NO_LEADER}
+
         refused = await gateway.http.post("/v3/kv/put", json={}, headers=HEADERS)
-        assert (refused.status, await refused.json()) == (503, NO_LEADER)
+        assert refused.status == 503
+        assert await refused.json() == NO_LEADER
         assert await gateway.call("maintenance/status") == NO_LEADER
         assert (await gateway.http.get("/readyz")).status == 503
+
         await gateway.ok("kv/put", key=b64("other"))  # there is no better gateway, so it tries
 
         members.loopback.nodes[1].is_led = True

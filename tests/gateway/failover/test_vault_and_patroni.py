@@ -48,8 +48,8 @@ def test_both_keep_their_locks_when_either_gateway_is_cut_off_or_killed(
 ) -> None:
     # There is no network for installing in the namespace.
     programs = python_with("patroni")
-    _ = conda_with(VAULT)
-    _ = postgres_programs()
+    conda_with(VAULT)
+    postgres_programs()
     if shutil.which("nft") is None:
         install(["nftables"])
     with ExitStack() as stack, ThreadPoolExecutor(1) as thread:
@@ -80,10 +80,10 @@ async def fail_each(path: Path, programs: Path, tell: Callable[[str], None]) -> 
     async with process_cluster(path, settings=Settings()) as (_, data), AsyncExitStack() as stack:
         client = await stack.enter_async_context(Client.from_directory(data))
         gateways = {port: await start(port) for port in PORTS}
-        both = [gateway.address for gateway in gateways.values()]
+        addresses = [gateway.address for gateway in gateways.values()]
         with (
-            Patroni(programs, ",".join(both)) as patroni,
-            vault_server(path / "vault", *both) as vault,
+            Patroni(programs, ",".join(addresses)) as patroni,
+            vault_server(path / "vault", *addresses) as vault,
         ):
             patroni.start("pg0")
             shares = vault.call("PUT", "sys/init", secret_shares=1, secret_threshold=1)
@@ -94,6 +94,7 @@ async def fail_each(path: Path, programs: Path, tell: Callable[[str], None]) -> 
             held = await locks()
             started = patroni.sql("pg0", "select pg_postmaster_start_time()")
             assert len(held) == len(LOCKS)
+
             for port, gateway in gateways.items():
                 run(["nft", f"add rule ip test cut ct mark {port} drop"])
                 began_s = time.monotonic()
@@ -102,6 +103,7 @@ async def fail_each(path: Path, programs: Path, tell: Callable[[str], None]) -> 
                 await check()
                 run(["nft", "flush chain ip test cut"])
                 await until_healthy(gateway)
+
             for port, gateway in gateways.items():
                 gateway.process.kill()
                 await gateway.wait()
@@ -126,8 +128,9 @@ async def until_no_leader(gateway: GatewayProcess) -> None:
 
 async def until_healthy(gateway: GatewayProcess) -> None:
     async with asyncio.timeout(WAIT_S):
-        while (await get(f"{gateway.url}/health"))[0] != 200:
-            pass  # the gateway spaces its checks
+        status = None
+        while status != 200:  # the gateway spaces its checks
+            status, _ = await get(f"{gateway.url}/health")
 
 
 async def until_renewed(client: Client, lease: int) -> None:

@@ -43,18 +43,28 @@ def call(client: RawClient, number: int, path: str, body: bytes, headers: dict[s
     )
 
 
+async def next_data(client: RawClient) -> bytes:
+    """Skip to the next DATA frame, and return its payload."""
+    while True:
+        kind, _, _, payload = await client.frame()
+        if kind == DATA:
+            return payload
+
+
 async def test_requests_and_answers_can_be_compressed(gateway: Running) -> None:
     value = b"0123456789" * 50_000
-    async with grpc.aio.insecure_channel(gateway.address, compression=grpc.Compression.Gzip) as to:
-        stream = WatchStream(to)
+    async with grpc.aio.insecure_channel(
+        gateway.address, compression=grpc.Compression.Gzip
+    ) as channel:
+        stream = WatchStream(channel)
         await stream.create(b"k", range_end=b"l" * 400)
-        await to.unary_unary(PUT)(pb.PutRequest(key=b"k", value=value).SerializeToString())
+        await channel.unary_unary(PUT)(pb.PutRequest(key=b"k", value=value).SerializeToString())
         assert (await stream.next()).events[0].kv.value == value
     async with raw_client(gateway) as client:
         call(client, 1, RANGE, RANGE_MESSAGE, GZIP)
-        while (answer := await client.frame())[0] != DATA:
-            pass
-    assert pb.RangeResponse.FromString(gzip.decompress(answer[3][5:])).kvs[0].value == value
+        answer = await next_data(client)
+    response = pb.RangeResponse.FromString(gzip.decompress(answer[PREFIX.size :]))
+    assert response.kvs[0].value == value
 
 
 async def test_bad_messages_and_headers_fail_only_their_own_call(gateway: Running) -> None:
@@ -79,9 +89,10 @@ async def test_bad_messages_and_headers_fail_only_their_own_call(gateway: Runnin
         (RANGE, zipped(plain), GZIP, Code.OK),
     ]
     async with raw_client(gateway) as client:
-        for at, (path, body, headers, code) in enumerate(cases):
-            call(client, 2 * at + 1, path, body, headers)
-            assert await client.status(2 * at + 1) == code, at
+        for position, (path, body, headers, code) in enumerate(cases):
+            stream = 2 * position + 1
+            call(client, stream, path, body, headers)
+            assert await client.status(stream) == code, position
 
 
 async def test_decompressed_requests_count_against_their_connection(gateway: Running) -> None:
@@ -109,9 +120,10 @@ async def test_a_call_ends_at_its_deadline_even_if_the_client_does_not_cancel_it
         "/etcdserverpb.Watch/Watch": pb.WatchRequest(),
     }
     async with raw_client(gateway) as client:
-        for at, (path, request) in enumerate(requests.items()):
-            call(client, 2 * at + 1, path, message(request.SerializeToString(), 0), deadline)
-            assert await client.status(2 * at + 1) == Code.DEADLINE_EXCEEDED, path
+        for position, (path, request) in enumerate(requests.items()):
+            stream = 2 * position + 1
+            call(client, stream, path, message(request.SerializeToString(), 0), deadline)
+            assert await client.status(stream) == Code.DEADLINE_EXCEEDED, path
             if path == PUT:
                 await until(lambda: not driver._waiters, what="the put is withdrawn")
         for node in gateway.loopback.nodes:
@@ -140,6 +152,4 @@ async def test_callers_on_one_connection_get_the_address_that_each_has_dialed() 
         for number, dialed in ((1, "thief:1"), (3, "proxy:1")):
             path = "/etcdserverpb.Cluster/MemberList"
             call(proxy, number, path, message(b"", 0), {":authority": dialed})
-            while (answer := await proxy.frame())[0] != DATA:
-                pass
-            assert f"http://{dialed}".encode() in answer[3]
+            assert f"http://{dialed}".encode() in await next_data(proxy)

@@ -58,16 +58,27 @@ async def test_large_messages_work_up_to_etcds_limit() -> None:
             put = channel.unary_unary(PUT)
             read = channel.unary_unary(RANGE)
             value = os.urandom(VALUE_BYTES)
-            for at in range(8):
-                request = pb.PutRequest(key=b"k%d" % at, value=value)
+            for number in range(8):
+                request = pb.PutRequest(key=b"k%d" % number, value=value)
                 await put(request.SerializeToString(), timeout=20)
-            asked = pb.RangeRequest(key=b"k", range_end=b"l", sort_order=2, sort_target=3)
-            done = pb.RangeResponse.FromString(await read(asked.SerializeToString(), timeout=30))
-            assert [kv.key for kv in done.kvs] == [b"k%d" % at for at in range(7, -1, -1)]
-            assert (done.count, done.more, done.kvs[3].value == value) == (8, False, True)
-            asked = pb.RangeRequest(key=b"k", range_end=b"l", limit=7)
-            done = pb.RangeResponse.FromString(await read(asked.SerializeToString(), timeout=30))
-            assert (len(done.kvs), done.count, done.more) == (7, 8, True)
+            query = pb.RangeRequest(key=b"k", range_end=b"l", sort_order=2, sort_target=3)
+            response = pb.RangeResponse.FromString(
+                await read(query.SerializeToString(), timeout=30)
+            )
+            assert [kv.key for kv in response.kvs] == [
+                b"k%d" % number for number in range(7, -1, -1)
+            ]
+            assert response.count == 8
+            assert response.more is False
+            assert response.kvs[3].value == value
+
+            query = pb.RangeRequest(key=b"k", range_end=b"l", limit=7)
+            response = pb.RangeResponse.FromString(
+                await read(query.SerializeToString(), timeout=30)
+            )
+            assert len(response.kvs) == 7
+            assert response.count == 8
+            assert response.more is True
 
             for size, code, text in (
                 (1_600_000, grpc.StatusCode.INVALID_ARGUMENT, "etcdserver: request is too large"),
@@ -75,9 +86,18 @@ async def test_large_messages_work_up_to_etcds_limit() -> None:
             ):
                 with pytest.raises(grpc.aio.AioRpcError) as error:
                     await put(pb.PutRequest(key=b"k", value=bytes(size)).SerializeToString())
-                assert (error.value.code(), text in (error.value.details() or "")) == (code, True)
+                assert error.value.code() == code
+                assert text in (error.value.details() or "")
             labels = {"limit": "too-large", "owner": "other"}
             assert gateway.metrics.registry.get_sample_value("dwcp_refusals_total", labels) == 2
+
+
+async def next_ping(client: RawClient) -> tuple[int, int, int, bytes]:
+    """Skip to the next PING frame, and return it."""
+    while True:
+        kind, flags, stream, payload = await client.frame()
+        if kind == http2.PING:
+            return kind, flags, stream, payload
 
 
 async def test_a_request_can_be_split_into_any_valid_frames(gateway: Running) -> None:
@@ -94,48 +114,48 @@ async def test_a_request_can_be_split_into_any_valid_frames(gateway: Running) ->
             frame(DATA, END_STREAM, 1),
         )
         assert await client.status() == Code.OK
-        for at, byte in enumerate(RANGE_MESSAGE):  # and byte by byte
-            first = frame(HEADERS, END_HEADERS, 3, client.headers()) if at == 0 else b""
-            ended = END_STREAM if at == len(RANGE_MESSAGE) - 1 else 0
-            for one in first + frame(DATA, ended, 3, bytes((byte,))):
-                client.send(bytes((one,)))
+
+        for offset, byte in enumerate(RANGE_MESSAGE):  # and byte by byte
+            first = frame(HEADERS, END_HEADERS, 3, client.headers()) if offset == 0 else b""
+            ended = END_STREAM if offset == len(RANGE_MESSAGE) - 1 else 0
+            for frame_byte in first + frame(DATA, ended, 3, bytes((byte,))):
+                client.send(bytes((frame_byte,)))
                 await client.writer.drain()
         assert await client.status(3) == Code.OK
+
         client.send(frame(HEADERS, END_HEADERS | END_STREAM, 5, client.headers()))
         assert await client.status(5) == Code.INVALID_ARGUMENT, "no message"
         nothing = client.headers("/etcdserverpb.KV/Nothing")
         client.send(frame(HEADERS, END_HEADERS | END_STREAM, 7, nothing))
         assert await client.status(7) == Code.UNIMPLEMENTED
+
         client.send(frame(http2.PING, 0, 0, b"12345678"))
-        while (answer := await client.frame())[0] != http2.PING:
-            pass
-        assert answer == (http2.PING, ACK, 0, b"12345678")
+        assert await next_ping(client) == (http2.PING, ACK, 0, b"12345678")
 
 
 async def test_a_protocol_violation_closes_the_connection_with_its_code(gateway: Running) -> None:
-    block = RawClient.headers
     cases = {
         http2.PROTOCOL_ERROR: [
-            lambda c: frame(DATA, 0, 1, b"x"),
-            lambda c: frame(HEADERS, END_HEADERS, 2, block(c)),
-            lambda c: frame(HEADERS, 0, 1, b"") + frame(http2.PING, 0, 0, bytes(8)),
-            lambda c: frame(HEADERS, PADDED | END_HEADERS, 1, b"\x09"),
+            lambda client: frame(DATA, 0, 1, b"x"),
+            lambda client: frame(HEADERS, END_HEADERS, 2, client.headers()),
+            lambda client: frame(HEADERS, 0, 1, b"") + frame(http2.PING, 0, 0, bytes(8)),
+            lambda client: frame(HEADERS, PADDED | END_HEADERS, 1, b"\x09"),
         ],
         http2.COMPRESSION_ERROR: [
-            lambda c: frame(HEADERS, END_HEADERS, 1, b"\xff\xff\xff\xff\xff\x0f")
+            lambda client: frame(HEADERS, END_HEADERS, 1, b"\xff\xff\xff\xff\xff\x0f")
         ],
         http2.FRAME_SIZE_ERROR: [
-            lambda c: frame(http2.PING, 0, 0, b"short"),
-            lambda c: b"\xff\xff\xff\0\0\0\0\0\1" + bytes(40_000),
+            lambda client: frame(http2.PING, 0, 0, b"short"),
+            lambda client: b"\xff\xff\xff\0\0\0\0\0\1" + bytes(40_000),
         ],
         http2.FLOW_CONTROL_ERROR: [
-            lambda c: frame(http2.WINDOW_UPDATE, 0, 0, b"\x7f\xff\xff\xff"),
+            lambda client: frame(http2.WINDOW_UPDATE, 0, 0, b"\x7f\xff\xff\xff"),
         ],
     }
-    for code, frames in cases.items():
-        for one in frames:
+    for code, violations in cases.items():
+        for violation in violations:
             async with raw_client(gateway) as client:
-                client.send(one(client))
+                client.send(violation(client))
                 assert await client.end() == code
 
 
@@ -143,7 +163,7 @@ async def test_a_watch_ends_when_its_client_cancels_or_disconnects(gateway: Runn
     """Covers a watch whose client resets its stream, and a watch whose client disconnects."""
     watch = pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k"))
     data = watch.SerializeToString()
-    for gone in (False, True):
+    for disconnects in (False, True):
         async with raw_client(gateway) as client:
             client.send(
                 frame(
@@ -155,7 +175,7 @@ async def test_a_watch_ends_when_its_client_cancels_or_disconnects(gateway: Runn
                 frame(DATA, 0, 1, struct.pack(">BL", 0, len(data)) + data),
             )
             await until(lambda: open_watches(gateway.client), what="the watch is there")
-            if not gone:
+            if not disconnects:
                 client.send(frame(RST_STREAM, 0, 1, bytes((0, 0, 0, 8))))
                 await until(lambda: not open_watches(gateway.client), what="the watch ends")
         await until(
@@ -185,8 +205,8 @@ async def test_mutated_frames_never_stop_the_gateway() -> None:
     def mutated(data: bytes) -> bytes:
         changed = bytearray(data)
         for _ in range(draw.randint(1, 4)):
-            at = draw.randrange(len(changed))
-            changed[at : at + draw.randint(0, 2)] = draw.randbytes(draw.randint(0, 3))
+            offset = draw.randrange(len(changed))
+            changed[offset : offset + draw.randint(0, 2)] = draw.randbytes(draw.randint(0, 3))
         return bytes(changed)
 
     async with running() as gateway:
@@ -227,7 +247,5 @@ async def test_a_ping_right_after_an_answer_is_answered_after_a_pause(gateway: R
         for pauses in range(3):
             ping = bytes([pauses]) * 8
             client.send(frame(http2.PING, 0, 0, ping))
-            while (answer := await client.frame())[0] != http2.PING:
-                pass
-            assert answer == (http2.PING, ACK, 0, ping)
+            assert await next_ping(client) == (http2.PING, ACK, 0, ping)
             assert time.monotonic() - began_s >= pauses * http2.PING_GAP_S

@@ -81,9 +81,10 @@ async def test_headers_count_with_their_decoded_size(gateway: Running) -> None:
     async with raw_client(gateway) as client:
         for number in range(1, 60, 2):
             client.send(frame(HEADERS, END_HEADERS, number, client.headers(a="b" * 3500)))
-        while (received := await client.frame())[0] != RST_STREAM:
-            pass
-        assert int.from_bytes(received[3]) == http2.ENHANCE_YOUR_CALM
+        kind = None
+        while kind != RST_STREAM:
+            kind, _, _, payload = await client.frame()
+        assert int.from_bytes(payload) == http2.ENHANCE_YOUR_CALM
 
 
 REQUEST = {b":method": b"POST", b":scheme": b"http", b":path": b"/", b":authority": b"x"}
@@ -109,9 +110,9 @@ async def test_trailers_and_forbidden_fields_keep_the_table_right(
 
 def mutated(block: bytes, draw: random.Random) -> bytes:
     for _ in range(draw.choice((0, 0, 1, 1, 3))):
-        at = draw.randrange(len(block))
+        offset = draw.randrange(len(block))
         inserted = draw.randbytes(1) * draw.choice((1, 1, 1, 6, 200))
-        block = block[:at] + inserted + block[at + draw.choice((0, 1, 1, 99)) :]
+        block = block[:offset] + inserted + block[offset + draw.choice((0, 1, 1, 99)) :]
     return block
 
 

@@ -33,7 +33,8 @@ JSON = {"content-type": "application/json"}
 async def ask(client: RawClient, number: int, block: bytes, body: bytes = b"") -> tuple[str, bytes]:
     """The status and the body of an answer."""
     client.send(frame(HEADERS, END_HEADERS, number, block))
-    client.send(*(frame(DATA, 0, number, body[at : at + 9999]) for at in range(0, len(body), 9999)))
+    chunks = (body[start : start + 9999] for start in range(0, len(body), 9999))
+    client.send(*(frame(DATA, 0, number, chunk) for chunk in chunks))
     client.send(frame(DATA, END_STREAM, number))
     status = ""
     body = b""
@@ -57,11 +58,13 @@ async def test_small_and_large_requests_share_a_connection(gateway: Running) -> 
     async with raw_client(gateway) as client:
         ready = client.headers("/readyz", **JSON, **{":method": "GET"})
         assert await ask(client, 1, ready) == ("200", b"ok\n")
-        assert (await ask(client, 3, client.headers("/v3/kv/put", **JSON), put))[0] == "200"
+        status, _ = await ask(client, 3, client.headers("/v3/kv/put", **JSON), put)
+        assert status == "200"
         _, body = await ask(client, 5, client.headers("/v3/kv/range", **JSON), b'{"key":"aw=="}')
         assert json.loads(body)["kvs"][0]["value"] == value
         foreign = client.headers("/v3/kv/put", **JSON, origin="https://other.example")
-        assert (await ask(client, 7, foreign, put))[0] == "403"
+        status, _ = await ask(client, 7, foreign, put)
+        assert status == "403"
 
 
 async def test_a_watch_streams_until_it_is_cancelled(gateway: Running) -> None:
@@ -69,9 +72,10 @@ async def test_a_watch_streams_until_it_is_cancelled(gateway: Running) -> None:
         client.send(frame(HEADERS, END_HEADERS, 1, client.headers("/v3/watch", **JSON)))
         client.send(frame(DATA, 0, 1, b'{"create_request": {"key": "aw=="}}'))
         for field in ("created", "events"):
-            while (received := await client.frame())[0] != DATA:
-                pass
-            assert json.loads(received[3])["result"][field]
+            kind = None
+            while kind != DATA:
+                kind, _, _, payload = await client.frame()
+            assert json.loads(payload)["result"][field]
             await gateway.client.put("k", "v")
         client.send(frame(RST_STREAM, 0, 1, bytes(4)))
         await until(lambda: not open_watches(gateway.client), what="it ends")
@@ -90,4 +94,5 @@ async def test_a_page_gets_its_host_and_all_cookies(gateway: Running) -> None:
         gateway.address = f"127.0.0.1:{port}"
         async with raw_client(gateway) as client:
             block = hpack.Encoder().encode([*fields, ("cookie", "a=1"), ("cookie", "b=2")])
-            assert json.loads((await ask(client, 1, block))[1]) == ["x", "127.0.0.1", "a", "b"]
+            _, body = await ask(client, 1, block)
+            assert json.loads(body) == ["x", "127.0.0.1", "a", "b"]

@@ -38,8 +38,12 @@ async def test_a_refused_call_may_be_retried_and_is_counted(method: str, code: i
             call = channel.unary_unary(METHODS[method].path)(REQUEST, timeout=20)
             assert (await call.code()).value[0] == code
             assert await call.details() == "etcdserver: too many requests"
+
             url = backend.presence.address
-            assert (await post(f"{url}/v3/{UNARY[method][1]}", key="aw=="))[1]["code"] == code
+            _, path = UNARY[method]
+            _, answer = await post(f"{url}/v3/{path}", key="aw==")
+            assert answer["code"] == code
+
             migration = GrpcChannel([url])
             with pytest.raises(errors.Busy):
                 await migration.call(method, pb.RangeRequest(key=b"k"))
@@ -72,8 +76,10 @@ async def test_the_queue_knows_the_user_and_the_deadline_of_a_call(tmp_path: Pat
         async with grpc.aio.insecure_channel(gateway.address) as channel:
             put = channel.unary_unary(METHODS["KV.Put"].path)
             call = put(REQUEST, timeout=backend.timeout_ms / 2000, metadata=(("token", root),))
-            await until(lambda: any(g.owner for g in queue.groups.values()), what="it waits")
-            (group,) = (one for one in queue.groups.values() if one.owner)
+            await until(
+                lambda: any(waiting.owner for waiting in queue.groups.values()), what="it waits"
+            )
+            (group,) = (waiting for waiting in queue.groups.values() if waiting.owner)
             assert group.owner == Owner("user", "root")
             assert 0 < group.timeout_ms < backend.timeout_ms
             call.cancel()

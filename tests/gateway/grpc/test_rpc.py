@@ -90,21 +90,29 @@ async def test_errors_have_etcds_codes_and_texts(
         Code.INVALID_ARGUMENT,
         "etcdserver: key is not provided",
     )
+
     future = pb.RangeRequest(key=b"k", revision=99)
-    assert (await fails("KV.Range", future))[0] == Code.OUT_OF_RANGE
+    code, _ = await fails("KV.Range", future)
+    assert code == Code.OUT_OF_RANGE
     assert await fails("Lease.LeaseRevoke", pb.LeaseRevokeRequest(ID=5)) == (
         Code.NOT_FOUND,
         "etcdserver: requested lease not found",
     )
+
     login = pb.AuthenticateRequest(name="a", password="b")
-    assert (await fails("Auth.Authenticate", login))[0] == Code.FAILED_PRECONDITION
-    assert (await fails("Auth.UserAdd", pb.AuthUserAddRequest(name="a")))[0] == Code.UNIMPLEMENTED
+    code, _ = await fails("Auth.Authenticate", login)
+    assert code == Code.FAILED_PRECONDITION
+    code, _ = await fails("Auth.UserAdd", pb.AuthUserAddRequest(name="a"))
+    assert code == Code.UNIMPLEMENTED
+
     open_enum = pb.RangeRequest(key=b"k", sort_order=77)  # type: ignore[arg-type]
     assert await fails("KV.Range", open_enum) == (
         Code.INVALID_ARGUMENT,
         "etcdserver: invalid sort option",
     )
-    assert (await call(channel, "KV.Put", b"\xff\xff"))[0] is grpc.StatusCode.INTERNAL
+    status, _ = await call(channel, "KV.Put", b"\xff\xff")
+    assert status is grpc.StatusCode.INTERNAL
+
     for node in gateway.loopback.nodes[:3]:
         await node.stop()
     await until(lambda: sum(gateway.client.connected.values()) == 1, what="disconnected")
@@ -112,6 +120,7 @@ async def test_errors_have_etcds_codes_and_texts(
     for _ in range(2):
         assert await fails("KV.Put", PUT) == (Code.UNAVAILABLE, "etcdserver: request timed out")
     assert caplog.text.count('a call failed with "etcdserver: request timed out": ') == 1
+
     counts = gateway.metrics.calls[METHODS["KV.Put"]].codes
     codes = {code for code in Code if counts[code]}
     assert codes == {Code.INVALID_ARGUMENT, Code.INTERNAL, Code.UNAVAILABLE}
@@ -119,7 +128,8 @@ async def test_errors_have_etcds_codes_and_texts(
 
 @pytest.mark.thorough
 async def test_a_physical_compaction_waits_for_the_deletion(gateway: Running) -> None:
-    revision = [(await gateway.client.put("k", "v")).revision for _ in range(3)][-1]
+    for _ in range(3):
+        revision = (await gateway.client.put("k", "v")).revision
     driver = gateway.backend.driver
     request = pb.CompactionRequest(revision=revision, physical=True)
     compacting = asyncio.create_task(keys.compact(gateway.backend, request))
@@ -144,43 +154,40 @@ async def test_mutated_messages_are_never_an_internal_error(channel: grpc.aio.Ch
         seed = SEEDS.get(name)
         data = bytearray(b"" if seed is None else seed.SerializeToString())
         for _ in range(draw.randint(0, 3)):
-            at = draw.randrange(len(data) + 1)
+            offset = draw.randrange(len(data) + 1)
             match draw.randrange(4):
                 case 0:
-                    data[at:at] = draw.randbytes(draw.randint(1, 6))
+                    data[offset:offset] = draw.randbytes(draw.randint(1, 6))
                 case 1:
-                    del data[at : at + draw.randint(1, 8)]
+                    del data[offset : offset + draw.randint(1, 8)]
                 case 2:
-                    data[at : at + 1] = bytes((draw.randrange(256),))
+                    data[offset : offset + 1] = bytes((draw.randrange(256),))
                 case _:
-                    data[at:at] = data[: draw.randint(0, len(data))]
+                    data[offset:offset] = data[: draw.randint(0, len(data))]
         return bytes(data)
 
-    seen: Counter[grpc.StatusCode] = Counter()
+    codes: Counter[grpc.StatusCode] = Counter()
 
-    async def one(name: str, data: bytes) -> None:
-        if waits(name, data):
+    async def check(name: str, data: bytes) -> None:
+        if would_block_others(name, data):
             return
         code, text = await call(channel, name, data)
-        assert code in FINE or text.startswith("grpc: error unmarshalling"), (
-            name,
-            data.hex(),
-            code,
-            text,
-        )
-        seen[code] += 1
+        is_malformed = text.startswith("grpc: error unmarshalling")
+        assert code in FINE or is_malformed, (name, data.hex(), code, text)
+        codes[code] += 1
 
     names = sorted(UNARY)
     for start in range(0, MESSAGES, AT_ONCE):
         count = min(AT_ONCE, MESSAGES - start)
         chosen = [draw.choice(names) for _ in range(count)]
-        await asyncio.gather(*(one(name, mutated(name)) for name in chosen))
-    print({code.name: n for code, n in seen.items()})
-    assert {grpc.StatusCode.OK, grpc.StatusCode.INVALID_ARGUMENT} <= seen.keys()
-    assert (await call(channel, "KV.Range", RANGE.SerializeToString()))[1] == ""
+        await asyncio.gather(*(check(name, mutated(name)) for name in chosen))
+    print({code.name: n for code, n in codes.items()})
+    assert {grpc.StatusCode.OK, grpc.StatusCode.INVALID_ARGUMENT} <= codes.keys()
+    _, error = await call(channel, "KV.Range", RANGE.SerializeToString())
+    assert error == ""
 
 
-def waits(name: str, data: bytes) -> bool:
+def would_block_others(name: str, data: bytes) -> bool:
     """Locks wait for others, revoked access stays revoked, and alarms stop every write."""
     if name in ("Lock.Lock", "Election.Campaign", "Auth.RoleRevokePermission"):
         return True

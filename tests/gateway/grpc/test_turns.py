@@ -12,7 +12,7 @@ import pytest
 
 from dwcp_gateway.backends import Backends
 from dwcp_gateway.grpc import http2
-from dwcp_gateway.grpc.framing import framed
+from dwcp_gateway.grpc.framing import PREFIX, framed
 from dwcp_gateway.grpc.http2_headers import (
     DATA,
     END_HEADERS,
@@ -40,24 +40,28 @@ async def bytes_before_a_small_answer(gateway: Running, client: RawClient, windo
     """The client reads nothing until a list and then a put are answered."""
     client.send(PREFACE, frame(SETTINGS, 0, 0, struct.pack(">HL", 4, 2**30)))
     client.send(frame(http2.WINDOW_UPDATE, 0, 0, window.to_bytes(4)))
-    ranges, puts = (gateway.metrics.calls[METHODS[name]] for name in ("KV.Range", "KV.Put"))
+    ranges = gateway.metrics.calls[METHODS["KV.Range"]]
+    puts = gateway.metrics.calls[METHODS["KV.Put"]]
     client.send(frame(HEADERS, END_HEADERS, 1, client.headers(RANGE)))
     client.send(frame(DATA, END_STREAM, 1, framed(pb.RangeRequest(key=b"k", range_end=b"l"))))
     await until(lambda: any(ranges.codes), what="the list is queued")
     client.send(frame(HEADERS, END_HEADERS, 3, client.headers(PUT)))
     client.send(frame(DATA, END_STREAM, 3, framed(pb.PutRequest(key=b"a"))))
     await until(lambda: any(puts.codes), what="the put is read and answered")
+
     listed = b""
     before = 4 * MB
     while True:
         kind, flags, number, data = await client.frame()
         if kind == DATA:
             client.send(frame(http2.WINDOW_UPDATE, 0, 0, len(data).to_bytes(4)))
-            listed, before = (listed + data, before) if number == 1 else (listed, len(listed))
+            if number == 1:
+                listed += data
+            else:
+                before = len(listed)
         elif number == 1 and flags & END_STREAM:
-            assert [kv.value for kv in pb.RangeResponse.FromString(listed[5:]).kvs] == [
-                bytes(MB)
-            ] * 3
+            response = pb.RangeResponse.FromString(listed[PREFIX.size :])
+            assert [kv.value for kv in response.kvs] == [bytes(MB)] * 3
             return before
 
 

@@ -37,25 +37,25 @@ AS_IN_ETCD = ("election: ", "field must be provided", "key is not provided")
 @pytest.fixture(scope="module")
 def url() -> Iterator[str]:
     """Run a gateway in its own thread, because schemathesis blocks this one."""
-    ready: list[str] = []
-    begun = threading.Event()
+    urls: list[str] = []
+    is_serving = threading.Event()
     loops = []
-    ends = []
+    stop_events = []
 
     async def serve() -> None:
-        over = asyncio.Event()
+        stop = asyncio.Event()
         loops.append(asyncio.get_running_loop())
-        ends.append(over)
+        stop_events.append(stop)
         async with running() as gateway:
-            ready.append(gateway.url)
-            begun.set()
-            await over.wait()
+            urls.append(gateway.url)
+            is_serving.set()
+            await stop.wait()
 
     thread = threading.Thread(target=asyncio.run, args=(serve(),))
     thread.start()
-    assert begun.wait(20)
-    yield ready[0]
-    loops[0].call_soon_threadsafe(ends[0].set)
+    assert is_serving.wait(20)
+    yield urls[0]
+    loops[0].call_soon_threadsafe(stop_events[0].set)
     thread.join(20)
 
 
@@ -82,9 +82,9 @@ def test_answers_match_the_openapi_document(operation: Any, url: str) -> None:
         checks = CHECKS[1:] if is_expected else CHECKS
         is_stream = operation.path == "/v3/maintenance/snapshot"
         for message in response.content.splitlines() if is_stream else [response.content]:
-            one = copy.copy(response)
-            one.content = message
-            case.validate_response(one, checks=checks)
+            single_response = copy.copy(response)
+            single_response.content = message
+            case.validate_response(single_response, checks=checks)
 
     given(case=operation.as_strategy())(check)()
 

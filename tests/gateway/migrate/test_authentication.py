@@ -64,16 +64,16 @@ async def next_value(watching: asyncio.subprocess.Process) -> str:
 
 
 @asynccontextmanager
-async def migration(place: Path) -> AsyncIterator[Migration]:
+async def migration(directory: Path) -> AsyncIterator[Migration]:
     """From an etcd with root, ann and the key secret/db to a new cluster."""
     program = ensure("etcd") / "etcdctl"
-    async with etcd_server(place) as server, cluster(place) as members:
+    async with etcd_server(directory) as server, cluster(directory) as members:
         etcd = Etcdctl(program, server.url)
         await run(etcd, "put secret/db x", *ADD_ROOT, *ADD_ANN, "auth enable")
         channel = GrpcChannel([server.url])
         members.stack.push_async_callback(channel.close)
         source = RemoteStore("etcd", channel, ("root", "root"))
-        target = LocalStore(await open_backends(members.stack, place, WAIT_S * 1000, None))
+        target = LocalStore(await open_backends(members.stack, directory, WAIT_S * 1000, None))
         dwcp = Etcdctl(program, (await members.gateway()).address)
         async with (
             Proxy(source, target) as proxy,
@@ -95,6 +95,7 @@ async def test_cut_over_and_roll_back_refuse_to_drop_authentication(
             await proxy.cut_over()
         await until(lambda: "authentication" in proxy.follower.problem, what="the status tells")
         assert await setup.members.admin.get("secret/db") is None, "nothing is copied yet"
+
         await run(setup.dwcp, *ADD_ROOT, "auth enable")
         with pytest.raises(MigrationError, match="don't exist in DWCP: ann"):
             await proxy.cut_over()
@@ -106,12 +107,14 @@ async def test_cut_over_and_roll_back_refuse_to_drop_authentication(
             await proxy.cut_over()
             assert "user name is empty" in await setup.client.fails("get", "secret/db")
             assert "permission denied" in await setup.client.fails(ANN, "get", "secret/db")
+
             await setup.client.run(ANN, "put", "web/a", "2")
             assert await next_value(watching) == "2"
             assert "roll-back would undo" in await setup.client.fails(ROOT, "user", "delete", "ann")
             await setup.etcd.run(ROOT, "auth", "disable")
             with pytest.raises(MigrationError, match="DWCP has authentication and etcd doesn't"):
                 await proxy.roll_back()
+
             await setup.etcd.run("auth", "enable")
             await proxy.roll_back()
             await setup.client.run(ANN, "put", "web/a", "3")
@@ -120,8 +123,8 @@ async def test_cut_over_and_roll_back_refuse_to_drop_authentication(
             await end(watching)
 
 
-@pytest.mark.parametrize("to", ["--data", pytest.param("--to", marks=pytest.mark.slow)])
-async def test_a_copy_refuses_a_cluster_without_authentication(tmp_path: Path, to: str) -> None:
+@pytest.mark.parametrize("option", ["--data", pytest.param("--to", marks=pytest.mark.slow)])
+async def test_a_copy_refuses_a_cluster_without_authentication(tmp_path: Path, option: str) -> None:
     """The source is another cluster's gateway."""
     for name in ("from", "to"):
         (tmp_path / name).mkdir()
@@ -130,16 +133,17 @@ async def test_a_copy_refuses_a_cluster_without_authentication(tmp_path: Path, t
         await old.enable()
         await source.admin.put("secret/db", "x")
         new = await target.gateway()
-        place = new.address if to == "--to" else str(target.directory)
-        words = ["migrate", "--from", old.address, ROOT, to, place]
-        done = await asyncio.to_thread(CliRunner().invoke, command, words)
-        assert "etcd has authentication and DWCP doesn't" in done.output
-        assert done.exit_code == 1
+        destination = new.address if option == "--to" else str(target.directory)
+        words = ["migrate", "--from", old.address, ROOT, option, destination]
+        result = await asyncio.to_thread(CliRunner().invoke, command, words)
+        assert "etcd has authentication and DWCP doesn't" in result.output
+        assert result.exit_code == 1
         assert await target.admin.get("secret/db") is None
+
         await new.enable()
-        words += ["--to-user=root:root"] if to == "--to" else []
-        done = await asyncio.to_thread(CliRunner().invoke, command, words)
-        assert done.exit_code == 0, done.output
+        words += ["--to-user=root:root"] if option == "--to" else []
+        result = await asyncio.to_thread(CliRunner().invoke, command, words)
+        assert result.exit_code == 0, result.output
         assert await target.admin.get("secret/db") is not None
 
 
@@ -163,5 +167,6 @@ async def test_a_caller_without_a_token_does_not_get_the_proxys_certificate(tmp_
 def test_the_proxy_asks_for_certificates_if_etcd_does(tmp_path: Path) -> None:
     pair = Authority(tmp_path).issue("root")
     options = ["--from", "https://127.0.0.1:1", "--cert", str(pair.certificate)]
-    done = CliRunner().invoke(command, ["migrate", "proxy", *options, "--key", str(pair.key)])
-    assert (done.exit_code, "--tls-client-authority" in done.output) == (2, True)
+    result = CliRunner().invoke(command, ["migrate", "proxy", *options, "--key", str(pair.key)])
+    assert result.exit_code == 2
+    assert "--tls-client-authority" in result.output

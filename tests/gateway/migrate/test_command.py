@@ -63,7 +63,9 @@ async def test_a_proxy_on_all_addresses_names_the_dialed_one_and_reports_a_lost_
         await line_of(proxy)
         _, listed = await post(f"{url}/v3/cluster/member/list")
         assert listed["members"][0]["clientURLs"] == [url]
-        assert "result" in (await post(f"{url}/v3/lease/keepalive", ID=1))[1]
+        _, renewed = await post(f"{url}/v3/lease/keepalive", ID=1)
+        assert "result" in renewed
+
         async with http.post("/v3/watch", json={"create_request": {"key": "aw=="}}) as watch:
             assert b"created" in await watch.content.readline()
             server.signal(signal.SIGSTOP)
@@ -111,6 +113,7 @@ async def test_a_copy_continues_after_crashes(tmp_path: Path) -> None:
             out, problem = await copy.communicate()
         assert copy.returncode == 0, problem
         assert f"{count:,} keys" in out.decode()
+
         first, *rest = (await client.range("k/", "k0", timeout_ms=60_000)).kvs
         assert first.value == b"changed"
         assert [kv.value for kv in rest] == [b"%d" % n for n in range(1, count)]
@@ -149,15 +152,17 @@ async def steps(directory: Path, source: str) -> None:
         assert await ctl.run("get", "k/000") == ["k/000", "new"]
         assert "Both stores are equal" in await step("compare")
         assert "DWCP leads" in await step("cut-over")
+
         await ctl.run("put", "w", "x")
         assert [await line_of(watching) for _ in range(3)] == ["PUT", "w", "x"]
         await end(watching)
         members = (await ctl.json("member", "list"))["members"]
-        assert [url for one in members for url in one.get("clientURLs", ())] == [
-            f"http://{address}"
-        ]
+        urls = [url for member in members for url in member.get("clientURLs", ())]
+        assert urls == [f"http://{address}"]
         code, answer = await post(f"http://{address}/v3/kv/range", key="dw==")
-        assert (code, answer["kvs"][0]["value"]) == (200, "eA==")
+        assert code == 200
+        assert answer["kvs"][0]["value"] == "eA=="
+
         assert "etcd leads" in await step("roll-back")
         assert await ctl.run("get", "w") == ["w", "x"]
         advice = f"run `dwcp migrate cut-over --control {control}` first"

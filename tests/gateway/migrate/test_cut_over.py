@@ -33,6 +33,7 @@ async def test_no_write_is_lost_by_a_cut_over_or_a_roll_back(
                 answer = await proxy.call("KV.Put", pb.PutRequest(key=b"%d" % number, value=b"x"))
                 revisions.append(answer.header.revision)
             assert revisions == sorted(set(revisions))
+
             await proxy.finish()
             with pytest.raises(MigrationError, match="finished"):
                 await proxy.roll_back()

@@ -33,7 +33,7 @@ async def following(leader: EtcdApi, follower: EtcdApi) -> AsyncIterator[Followe
         await asyncio.wait([task])
 
 
-async def equal(follower: Follower, stores: Both) -> None:
+async def until_equal(follower: Follower, stores: Both) -> None:
     """Wait until DWCP has everything, and compare."""
     async with asyncio.timeout(WAIT_S):
         await follower.reached((await header_of(stores.etcd)).revision)
@@ -47,15 +47,16 @@ async def test_keys_and_leases_are_copied_and_then_followed(tmp_path: Path) -> N
         granted = await stores.etcd.call("Lease.LeaseGrant", pb.LeaseGrantRequest(TTL=60))
         await write(stores.etcd, [("leased", "x")], lease=granted.ID)
         async with following(stores.etcd, stores.dwcp) as follower:
-            await equal(follower, stores)
+            await until_equal(follower, stores)
             assert len(follower.leases) == 1
             await write(stores.etcd, [("k/00000", "changed"), ("new", "y")])
             request = pb.DeleteRangeRequest(key=b"k/01", range_end=b"k/02")
             await stores.etcd.call("KV.DeleteRange", request)
-            await equal(follower, stores)
+            await until_equal(follower, stores)
             assert await read(stores.dwcp, "k/00000") == "changed"
+
             await stores.etcd.call("Lease.LeaseRevoke", pb.LeaseRevokeRequest(ID=granted.ID))
-            await equal(follower, stores)
+            await until_equal(follower, stores)
             assert await read(stores.dwcp, "leased") is None
 
 
@@ -64,11 +65,11 @@ async def test_the_longest_keys_are_copied_and_a_longer_one_stops_the_copy(tmp_p
     async with both(tmp_path) as stores:
         await write(stores.etcd, ((key, "copied") for key in keys[::2]))
         async with following(stores.etcd, stores.dwcp) as follower:
-            await equal(follower, stores)
+            await until_equal(follower, stores)
             await write(stores.etcd, ((key, "followed") for key in keys[1::2]))
             request = pb.DeleteRangeRequest(key=keys[1].encode(), range_end=keys[-1].encode())
             await stores.etcd.call("KV.DeleteRange", request)
-            await equal(follower, stores)
+            await until_equal(follower, stores)
             assert await read(stores.dwcp, keys[-1]) == "followed"
         await write(stores.etcd, [(keys[0] + "!", "")])
         with pytest.raises(MigrationError, match="a key has at most 16384 bytes"):
@@ -81,16 +82,16 @@ async def test_following_resumes_without_copying_again(tmp_path: Path) -> None:
     async with both(tmp_path) as stores:
         await write(stores.etcd, ((f"k/{n:03}", str(n)) for n in range(200)))
         async with following(stores.etcd, stores.dwcp) as follower:
-            await equal(follower, stores)
+            await until_equal(follower, stores)
             assert follower.progress.total == 200
         await write(stores.etcd, [("k/000", "changed")])
         async with following(stores.etcd, stores.dwcp) as follower:
-            await equal(follower, stores)
+            await until_equal(follower, stores)
             assert follower.progress.total == 0, "nothing is copied again"
             await stores.server.kill()
             await stores.server.start()
             await write(stores.etcd, [("k/001", "changed")])
-            await equal(follower, stores)
+            await until_equal(follower, stores)
             assert follower.progress.total == 0
             assert await read(stores.dwcp, "k/001") == "changed"
 
@@ -101,10 +102,10 @@ async def test_foreign_changes_in_the_follower_are_corrected(tmp_path: Path) -> 
     async with both(tmp_path) as stores:
         await write(stores.etcd, ((f"k/{n:03}", str(n)) for n in range(200)))
         async with following(stores.etcd, stores.dwcp) as follower:
-            await equal(follower, stores)
+            await until_equal(follower, stores)
         await stores.dwcp.call("KV.DeleteRange", pb.DeleteRangeRequest(key=b"k/007"))
         async with following(stores.etcd, stores.dwcp) as follower:
-            await equal(follower, stores)
+            await until_equal(follower, stores)
             assert follower.progress.total == 200
             await write(stores.dwcp, [("other", "x")])
             await write(stores.etcd, [("k/000", "changed")])
@@ -113,7 +114,7 @@ async def test_foreign_changes_in_the_follower_are_corrected(tmp_path: Path) -> 
                 return await read(stores.dwcp, "other") is None
 
             await until(is_deleted, what="the deletion", timeout_s=WAIT_S, interval_s=0.05)
-            await equal(follower, stores)
+            await until_equal(follower, stores)
 
 
 async def test_leases_live_as_long_as_in_etcd(tmp_path: Path) -> None:
@@ -128,7 +129,7 @@ async def test_leases_live_as_long_as_in_etcd(tmp_path: Path) -> None:
                     request = pb.LeaseKeepAliveRequest(ID=kept)
                     await first(stores.etcd, "Lease.LeaseKeepAlive", request)
                     await asyncio.sleep(0.2)
-            await equal(follower, stores)
+            await until_equal(follower, stores)
             assert await read(stores.etcd, "kept") == "x"
 
 
@@ -157,7 +158,7 @@ async def test_the_follower_is_not_compacted_during_a_comparison(
     async with both(tmp_path) as stores:
         await write(stores.etcd, ((f"k/{number}", "old") for number in range(200)))
         async with following(stores.etcd, stores.dwcp) as follower:
-            await equal(follower, stores)
+            await until_equal(follower, stores)
             monkeypatch.setattr("dwcp_gateway.migrate.stores.PAGE_KEYS", 1)
             comparing = asyncio.create_task(follower.digests())
             await write(stores.etcd, [("k/0", "new")])

@@ -33,8 +33,8 @@ def long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @asynccontextmanager
-async def proxied(place: Path) -> AsyncIterator[tuple[Proxy, Both]]:
-    async with both(place) as stores:
+async def proxied(directory: Path) -> AsyncIterator[tuple[Proxy, Both]]:
+    async with both(directory) as stores:
         await write(stores.etcd, ((f"k/{n:03}", str(n)) for n in range(300)))
         async with Proxy(stores.etcd, stores.dwcp, "http://proxy:2379") as proxy:
             async with asyncio.timeout(WAIT_S):
@@ -93,16 +93,19 @@ async def test_writes_and_watches_continue_when_the_roles_change(tmp_path: Path)
         revisions = [await put(proxy, "w/a", "1")]
         await proxy.cut_over()
         assert proxy.dwcp_leads
+
         revisions.append(await put(proxy, "w/a", "2"))
         assert await read(stores.dwcp, "w/a") == "2"
         assert await read(stores.etcd, "w/a") == "2", "answered when etcd has it too"
         await proxy.roll_back()
         assert not proxy.dwcp_leads
+
         revisions.append(await put(proxy, "w/a", "3"))
         await proxy.cut_over()
         revisions.append(await put(proxy, "w/a", "4"))
         assert await watching.events(4) == ["1", "2", "3", "4"]
         assert revisions == sorted(set(revisions))
+
         leader, follower = await proxy.compare()
         assert leader.equals(follower)
         assert leader.keys == 301
@@ -128,6 +131,7 @@ async def test_old_revisions_look_compacted(tmp_path: Path) -> None:
             await get(proxy, "w/a", revision=old)
         with pytest.raises(errors.Refused, match="compacted"):
             await get(proxy, "w/", range_end=b"w0", max_create_revision=old)
+
         for result, expected in (
             (pb.Compare.EQUAL, False),
             (pb.Compare.NOT_EQUAL, True),
@@ -139,11 +143,13 @@ async def test_old_revisions_look_compacted(tmp_path: Path) -> None:
             assert answer.succeeded is expected
         (kv,) = (await get(proxy, "w/a")).kvs
         assert kv.mod_revision > last
+
         same = pb.Compare(key=b"w/a", target=pb.Compare.MOD, mod_revision=kv.mod_revision)
         assert (await proxy.call("KV.Txn", pb.TxnRequest(compare=[same]))).succeeded
         late = Watching(proxy, start=old + 1)
         assert (await late.next()).created
         assert (await late.next()).compact_revision > last
+
         await late.close()
         exact = Watching(proxy, start=last + 1)
         assert (await exact.next()).created
@@ -158,10 +164,8 @@ async def test_dwcp_answers_reads_with_etcds_revisions(tmp_path: Path) -> None:
         for number in range(10):
             revision = await put(proxy, "w/a", str(number))
             answer = await get(proxy, "w/a")
-            assert (answer.kvs[0].value, answer.kvs[0].mod_revision) == (
-                str(number).encode(),
-                revision,
-            )
+            assert answer.kvs[0].value == str(number).encode()
+            assert answer.kvs[0].mod_revision == revision
         assert (proxy.reads.moved, proxy.reads.late, proxy.reads.different) == (5, 0, 0)
 
 
@@ -246,11 +250,16 @@ async def test_nothing_is_lost_or_repeated_under_load(tmp_path: Path) -> None:
             for step in (proxy.cut_over, proxy.roll_back, proxy.cut_over):
                 proxy.reads.percent = 0 if proxy.dwcp_leads else 50
                 enough = load.sent + 50
-                await until(lambda n=enough: load.sent > n, what="more writes")
+                await until(lambda enough=enough: load.sent > enough, what="more writes")
                 await step()
-        assert (load.lost, load.repeated, load.failed, load.listed) == (set(), [], 0, 0)
+        assert load.lost == set()
+        assert load.repeated == []
+        assert load.failed == 0
+        assert load.listed == 0
         assert len(load.acknowledged) == load.sent
-        assert (proxy.reads.different, proxy.reads.moved > 0) == (0, True)
+        assert proxy.reads.different == 0
+        assert proxy.reads.moved > 0
+
         for key, number in load.newest.items():
             assert (await get(proxy, key.decode())).kvs[0].value == b"%d" % number
         leader, follower = await proxy.compare()

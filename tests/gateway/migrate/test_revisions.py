@@ -24,36 +24,36 @@ def test_revisions_in_answers_never_go_back() -> None:
 
 
 @pytest.mark.parametrize(
-    ("asked", "starts_at"),
+    ("requested", "starts_at"),
     [(0, 0), (1, 1), (1000, 2), (1001, 51), (1051, 51), (1052, 52)],
 )
-def test_watches_continue_after_the_last_revision(asked: int, starts_at: int) -> None:
+def test_watches_continue_after_the_last_revision(requested: int, starts_at: int) -> None:
     """A watch that missed events starts in compacted history, so it is cancelled."""
-    assert CHANGED.start(asked) == starts_at
+    assert CHANGED.start(requested) == starts_at
 
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("shown", [0, 1007, 1051])
-@pytest.mark.parametrize("asked", [0, 500, 1000, 1007, 1051, 2000])
+@pytest.mark.parametrize("requested", [0, 500, 1000, 1007, 1051, 2000])
 @pytest.mark.parametrize("result", pb.Compare.CompareResult.values())
 def test_comparisons_use_the_revisions_that_clients_see(
-    shown: int, asked: int, result: pb.Compare.CompareResult
+    shown: int, requested: int, result: pb.Compare.CompareResult
 ) -> None:
     """`shown` is a key's revision as clients see it; 0 for a key that doesn't exist."""
 
-    def holds(revision: int, other: int) -> bool:
+    def holds(revision: int, operand: int) -> bool:
         return {
-            pb.Compare.EQUAL: revision == other,
-            pb.Compare.NOT_EQUAL: revision != other,
-            pb.Compare.GREATER: revision > other,
-            pb.Compare.LESS: revision < other,
+            pb.Compare.EQUAL: revision == operand,
+            pb.Compare.NOT_EQUAL: revision != operand,
+            pb.Compare.GREATER: revision > operand,
+            pb.Compare.LESS: revision < operand,
         }[result]
 
-    compare = pb.Compare(target=pb.Compare.MOD, mod_revision=asked, result=result)
+    compare = pb.Compare(target=pb.Compare.MOD, mod_revision=requested, result=result)
     request = CHANGED.for_leader(pb.TxnRequest(compare=[compare]))
     assert isinstance(request, pb.TxnRequest)
     own = shown - 1000 if shown else 0
-    assert holds(own, request.compare[0].mod_revision) == holds(shown, asked)
+    assert holds(own, request.compare[0].mod_revision) == holds(shown, requested)
 
 
 def test_old_waiters_of_a_lock_are_not_overlooked() -> None:

@@ -62,4 +62,4 @@ async def test_a_slow_store_stops_a_flood_of_watch_requests(
         is_awake.set()
         created = [await first] + [await anext(answers) for _ in range(REQUESTS - 1)]
     assert waiting == waiting_max
-    assert [one.watch_id for one in created] == list(range(REQUESTS))
+    assert [response.watch_id for response in created] == list(range(REQUESTS))

@@ -34,7 +34,8 @@ async def test_a_caller_that_takes_no_answers_is_not_read(size_bytes: int, ahead
     await anext(answers)
     await until(lambda: len(started) >= ahead, what="the requests start")
     await answers.aclose()
-    assert (len(started), asyncio.all_tasks()) == (ahead, before)
+    assert len(started) == ahead
+    assert asyncio.all_tasks() == before
 
 
 async def test_the_streams_of_one_caller_share_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:

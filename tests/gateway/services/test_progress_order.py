@@ -25,5 +25,5 @@ async def test_progress_waits_for_a_new_watch_of_the_past(gateway: Running) -> N
         while not sent or sent[-1].watch_id != watches.EVERY_WATCH:
             sent += await stream.next()
     await stream.close()
-    assert [len(one.events) for one in sent] == [0, 0, 1, 0]
+    assert [len(response.events) for response in sent] == [0, 0, 1, 0]
     assert sent[-1].header.revision == revision

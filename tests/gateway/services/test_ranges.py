@@ -33,9 +33,11 @@ async def fill(gateway: Running) -> int:
     """Write keys, and change some afterwards. Returns the revision in between."""
     client = gateway.client
     lease = (await client.lease_grant(600, -5)).id
-    puts = [
-        Put(f"k/{n:02}", bytes([n % 3]) * (n % 4) ** 10, lease=lease * (n % 2)) for n in range(11)
-    ]
+    puts = []
+    for number in range(11):
+        value_bytes = (number % 4) ** 10  # from 0 to 59 kB
+        value = bytes([number % 3]) * value_bytes
+        puts.append(Put(f"k/{number:02}", value, lease=lease if number % 2 else 0))
     old = (await client.execute(*puts)).revision
     await client.delete("k/04")
     await client.execute(Put("k/07", "new"), Put("k/055", "new"), Put("k/99", "new"))
@@ -101,7 +103,8 @@ async def test_a_list_of_the_newest_revision_survives_a_compaction(
 
     monkeypatch.setattr(gateway.backend.driver, "ask", compact_first)
     answer = pb.RangeResponse.FromString(await get(channel, pb.RangeRequest(**SPAN)))
-    assert (len(answer.kvs), [answer.header.revision]) == (12, compacted)
+    assert len(answer.kvs) == 12
+    assert [answer.header.revision] == compacted
 
 
 @pytest.mark.thorough
@@ -116,6 +119,7 @@ async def test_the_gateway_sorts_and_filters_like_the_members(gateway: Running) 
         {"count_only": True, "revision": old},
     ]
     for option in options:
-        asked = messages.range_of(pb.RangeRequest(**SPAN, **option))
-        _, whole = await gateway.backend.ask(asked, RangeResponse)
-        assert (await read_large_range(gateway.backend, asked))[1] == whole, option
+        request = messages.range_of(pb.RangeRequest(**SPAN, **option))
+        _, whole = await gateway.backend.ask(request, RangeResponse)
+        _, paged = await read_large_range(gateway.backend, request)
+        assert paged == whole, option

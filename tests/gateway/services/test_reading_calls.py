@@ -49,19 +49,21 @@ WRITING: dict[str, list[dict[str, Any]]] = {
 }
 
 
-async def call(name: str, fields: list[dict[str, Any]], backend: Backend) -> None:
+async def call(name: str, messages: list[dict[str, Any]], backend: Backend) -> None:
     """Send these requests to a method, and wait for as many answers."""
 
     async def requests() -> AsyncIterator[Any]:
-        for one in fields:
-            yield METHODS[name].request(**one)
+        for fields in messages:
+            yield METHODS[name].request(**fields)
 
     if name in UNARY:
+        handler, _ = UNARY[name]
         async for request in requests():
-            await UNARY[name][0](backend, request)
+            await handler(backend, request)
         return
-    async with aclosing(STREAMS[name][0](backend, requests())) as answers:
-        for _ in fields:
+    handler, _ = STREAMS[name]
+    async with aclosing(handler(backend, requests())) as answers:
+        for _ in messages:
             await anext(answers)
 
 
@@ -78,18 +80,20 @@ async def watch(backend: Backend) -> None:
 CALLS: dict[str, Callable[[Backend], Awaitable[object]]] = {
     **{name: partial(call, name, fields) for name, fields in READING.items()},
     **{path: partial(fetch, path) for path in ("/health", "/readyz", "/livez")},
-    "the console's list": lambda b: b.ask(wire.ListRequest(b""), wire.ListResponse),
-    "the console's history": lambda b: b.ask(wire.HistoryRequest(b"e/7"), wire.HistoryResponse),
-    "get": lambda b: b.client.get(prefix="e/"),
-    "txn": lambda b: b.client.txn(then=[Get("e/7")]),
-    "execute": lambda b: b.client.execute(Get("e/7"), wire.AlarmRequest()),
+    "the console's list": lambda backend: backend.ask(wire.ListRequest(b""), wire.ListResponse),
+    "the console's history": lambda backend: backend.ask(
+        wire.HistoryRequest(b"e/7"), wire.HistoryResponse
+    ),
+    "get": lambda backend: backend.client.get(prefix="e/"),
+    "txn": lambda backend: backend.client.txn(then=[Get("e/7")]),
+    "execute": lambda backend: backend.client.execute(Get("e/7"), wire.AlarmRequest()),
     "watch": watch,
-    "leases": lambda b: b.client.leases(),
-    "lease_time_to_live": lambda b: b.client.lease_time_to_live(7),
-    "store_status": lambda b: b.client.store_status(),
-    "rights": lambda b: b.client.rights(),
-    "list_documents": lambda b: b.client.list_documents(),
-    "document_settings": lambda b: b.client.document_settings(),
+    "leases": lambda backend: backend.client.leases(),
+    "lease_time_to_live": lambda backend: backend.client.lease_time_to_live(7),
+    "store_status": lambda backend: backend.client.store_status(),
+    "rights": lambda backend: backend.client.rights(),
+    "list_documents": lambda backend: backend.client.list_documents(),
+    "document_settings": lambda backend: backend.client.document_settings(),
 }
 
 

@@ -36,41 +36,55 @@ async def test_watches_on_one_stream_deliver_their_events_in_order(
     stream: WatchStream, gateway: Running
 ) -> None:
     first = await stream.create(b"a/", range_end=b"a0", prev_kv=True)
-    assert (first.watch_id, first.created, first.header.revision) == (0, True, 1)
+    assert first.watch_id == 0
+    assert first.created is True
+    assert first.header.revision == 1
     second = await stream.create(b"b", watch_id=7, filters=[pb.WatchCreateRequest.NOPUT, 77])
     assert second.watch_id == 7
-    again = await stream.create(b"c", watch_id=7)
-    assert (again.watch_id, again.canceled, again.cancel_reason) == (
-        -1,
-        True,
-        watches.DUPLICATE_ID,
-    )
+
+    duplicate = await stream.create(b"c", watch_id=7)
+    assert duplicate.watch_id == -1
+    assert duplicate.canceled
+    assert duplicate.cancel_reason == watches.DUPLICATE_ID
+
     empty = await stream.create(b"z", range_end=b"a", watch_id=7)
     assert (empty.canceled, empty.cancel_reason) == (True, watches.EMPTY_RANGE)
     negative = await stream.create(b"a", start_revision=-1)
     assert (negative.canceled, negative.cancel_reason) == (True, watches.COMPACTED)
+
     await gateway.client.put("a/1", "one")
     await gateway.client.put("b", "not seen")
     await gateway.client.put("a/1", "two")
-    one = await stream.next()
-    two = await stream.next()
-    assert [e.kv.value for e in (*one.events, *two.events)] == [b"one", b"two"]
-    assert (two.events[0].prev_kv.value, two.header.revision) == (b"one", 4)
+    first_put = await stream.next()
+    second_put = await stream.next()
+    assert [event.kv.value for event in (*first_put.events, *second_put.events)] == [b"one", b"two"]
+    assert second_put.events[0].prev_kv.value == b"one"
+    assert second_put.header.revision == 4
+
     await gateway.client.delete("b")
-    gone = await stream.next()
-    assert (gone.watch_id, gone.events[0].type, gone.header.revision) == (7, 1, 5)
+    deletion = await stream.next()
+    assert deletion.watch_id == 7
+    assert deletion.events[0].type == 1
+    assert deletion.header.revision == 5
     await stream.ask(cancel_request=pb.WatchCancelRequest(watch_id=7))
     ended = await stream.next()
     assert (ended.watch_id, ended.canceled) == (7, True)
+
     past = await stream.create(b"a/", range_end=b"a0", start_revision=2, fragment=True)
     assert [(await stream.next()).header.revision for _ in range(2)] == [2, 4]
     await gateway.client.compact(4)
     old = await stream.create(b"a/", start_revision=2)
     assert old.created
-    over = await stream.next()
-    assert (over.watch_id, over.canceled, over.compact_revision) == (old.watch_id, True, 4)
+
+    compacted = await stream.next()
+    assert (compacted.watch_id, compacted.canceled, compacted.compact_revision) == (
+        old.watch_id,
+        True,
+        4,
+    )
     assert past.watch_id == 1
     assert (await stream.create(b"c", watch_id=old.watch_id)).cancel_reason == watches.DUPLICATE_ID
+
     await stream.ask(cancel_request=pb.WatchCancelRequest(watch_id=old.watch_id))
     assert (await stream.next()).canceled
     assert not (await stream.create(b"c", watch_id=old.watch_id)).canceled
@@ -88,7 +102,8 @@ async def test_a_progress_request_reports_the_revision_of_all_watches(
         await keys.get(gateway.backend, pb.RangeRequest(key=b"any"))  # as Kubernetes does
         await stream.ask(progress_request=pb.WatchProgressRequest())
         progress = await stream.next()
-        assert (progress.watch_id, progress.header.revision) == (-1, revision)
+        assert progress.watch_id == -1
+        assert progress.header.revision == revision
         assert not progress.events
     await gateway.client.put("busy", "x")
     await stream.ask(progress_request=pb.WatchProgressRequest())
@@ -130,10 +145,11 @@ async def test_progress_is_not_reported_before_a_watch_begins(
                     create_request=pb.WatchCreateRequest(key=b"k", start_revision=start)
                 )
             )
-            assert [one.header.revision for one in await stream.next()] == [1]
+            assert [response.header.revision for response in await stream.next()] == [1]
         await stream.handle(pb.WatchRequest(progress_request={}))
         await stream._progress
-    assert (stream._responses.qsize(), gateway.backend.newest) == (answers, 1)
+    assert stream._responses.qsize() == answers
+    assert gateway.backend.newest == 1
     await stream.close()
 
 
@@ -148,16 +164,16 @@ async def test_a_large_revision_comes_in_fragments(
     txn = channel.unary_unary("/etcdserverpb.KV/Txn", pb.TxnRequest.SerializeToString)
     puts = [pb.PutRequest(key=b"k%02d" % n, value=b"v" * (900 if n < 6 else 9)) for n in range(20)]
     await txn(pb.TxnRequest(success=[pb.RequestOp(request_put=put) for put in puts]))
-    seen: list[bytes] = []
+    received_keys: list[bytes] = []
     parts = 0
     more = True
     while more:
         part = await stream.next()
         assert part.ByteSize() < 2000
-        seen += [event.kv.key for event in part.events]
+        received_keys += [event.kv.key for event in part.events]
         more = part.fragment
-        parts = parts + 1
-    assert seen == [b"k%02d" % n for n in range(20)]
+        parts += 1
+    assert received_keys == [b"k%02d" % n for n in range(20)]
     assert parts >= 3
 
 
@@ -167,13 +183,13 @@ async def test_progress_goes_only_to_the_stream_that_asked(
 ) -> None:
     """Like TestWatchStreamSeparation in Kubernetes."""
     asking = WatchStream(channel)
-    other = WatchStream(channel)
-    for stream in (other, asking):
+    bystander = WatchStream(channel)
+    for stream in (bystander, asking):
         await stream.create(b"k", progress_notify=True)
     await asking.ask(progress_request=pb.WatchProgressRequest())
     assert (await asking.next()).watch_id == watches.EVERY_WATCH
     await gateway.client.put("k", "v")
-    for stream in (other, asking):
+    for stream in (bystander, asking):
         assert (await stream.next()).events, "nothing came before the event"
 
 
@@ -209,11 +225,12 @@ async def test_a_watch_that_nobody_reads_holds_few_bytes(monkeypatch: pytest.Mon
         written = [(await gateway.client.put("k", value)).revision for _ in range(5)]
         await until(lambda: entry.watch._is_paused, what="the watch pauses")
         assert stream._responses.qsize() <= 1
-        seen: list[int] = []
-        while len(seen) < len(written):
-            seen += [response.header.revision for response in await stream.next()]
+
+        revisions: list[int] = []
+        while len(revisions) < len(written):
+            revisions += [response.header.revision for response in await stream.next()]
         await stream.close()
-        assert seen == written
+        assert revisions == written
 
 
 @pytest.mark.thorough
@@ -242,7 +259,9 @@ async def test_keep_alives_of_one_stream_share_log_entries() -> None:
     async with running() as gateway:
         await keys.grant(gateway.backend, pb.LeaseGrantRequest(ID=7, TTL=60))
         before = await log_index(gateway)
-        answers = [(one.ID, one.TTL) async for one in keys.keep_alive(gateway.backend, requests())]
+        answers = [
+            (answer.ID, answer.TTL) async for answer in keys.keep_alive(gateway.backend, requests())
+        ]
         assert answers == [(lease, 60 if lease == 7 else 0) for lease in range(1, 601)]
         assert await log_index(gateway) - before < 20
 
@@ -266,14 +285,14 @@ async def test_each_watch_stays_in_order_when_its_stream_is_full(shared: int) ->
         aclosing(watches.watch(gateway.backend, queued(requests))) as answers,
         asyncio.timeout(WAIT_S),
     ):
-        seen = {(await anext(answers)).watch_id: [] for _ in range(count)}
+        revisions = {(await anext(answers)).watch_id: [] for _ in range(count)}
         written = []
         for read in (count // 4, count // 4, count // 2, 3 * count):
             written.append((await gateway.client.put("k", "v")).revision)
             for _ in range(read):
                 answer = await anext(answers)
-                seen[answer.watch_id] += [event.kv.mod_revision for event in answer.events]
-        assert list(seen.values()) == [written] * count
+                revisions[answer.watch_id] += [event.kv.mod_revision for event in answer.events]
+        assert list(revisions.values()) == [written] * count
 
 
 @pytest.mark.thorough
@@ -290,11 +309,11 @@ async def test_no_event_overtakes_a_progress_notification_that_waits_for_room() 
         await until(lambda: stream._putting == 1, what="the notification waits")
         second = (await gateway.client.put("k", "v")).revision
         await until(lambda: stream._sent_revision == second, what="the next event has come")
-        seen: list[int] = []
-        while len(seen) < 3:
-            seen += [response.header.revision for response in await stream.next()]
+        revisions: list[int] = []
+        while len(revisions) < 3:
+            revisions += [response.header.revision for response in await stream.next()]
         await stream.close()
-        assert seen == [first, first, second]
+        assert revisions == [first, first, second]
 
 
 @pytest.mark.slow
@@ -331,22 +350,24 @@ async def test_streaming_methods_work_over_json() -> None:
             lease = (await answer.json())["ID"]
         twice = json.dumps({"ID": lease}) * 2
         async with http.post("/v3/lease/keepalive", data=twice) as answer:
-            kept = [json.loads(line) for line in (await answer.text()).splitlines()]
-        assert [one["result"]["TTL"] for one in kept] == ["60", "60"]
+            renewals = [json.loads(line) for line in (await answer.text()).splitlines()]
+        assert [renewal["result"]["TTL"] for renewal in renewals] == ["60", "60"]
+
         async with http.post(
             "/v3/lock/lock", data=json.dumps({"name": key, "lease": lease})
         ) as answer:
-            held = await answer.json()
-        assert base64.b64decode(held["key"]) == b"k/%x" % int(lease)
+            lock = await answer.json()
+        assert base64.b64decode(lock["key"]) == b"k/%x" % int(lease)
+
         async with http.post("/v3/election/leader", data=json.dumps({"name": "eA=="})) as answer:
-            assert (answer.status, (await answer.json())["message"]) == (
-                500,
-                "election: no leader",
-            )
+            assert answer.status == 500
+            assert (await answer.json())["message"] == "election: no leader"
         async with http.post("/v3/cluster/member/add", data="{}") as answer:
-            assert (answer.status, (await answer.json())["code"]) == (501, Code.UNIMPLEMENTED)
+            assert answer.status == 501
+            assert (await answer.json())["code"] == Code.UNIMPLEMENTED
         async with http.post("/v3/watch", data='{"create_request": 5}') as answer:
-            assert (answer.status, (await answer.json())["code"]) == (400, Code.INVALID_ARGUMENT)
+            assert answer.status == 400
+            assert (await answer.json())["code"] == Code.INVALID_ARGUMENT
         await until(lambda: not open_watches(gateway.client), what="the watch ends with its caller")
 
 
@@ -395,8 +416,8 @@ async def test_one_json_stream_holds_several_watches() -> None:
                 yield part[:5]
                 yield part[5:]
 
-        async def send(one: object) -> None:
-            await requests.put(json.dumps(one).encode())
+        async def send(request: object) -> None:
+            await requests.put(json.dumps(request).encode())
 
         async def lines() -> AsyncIterator[bytes]:
             async with http.post("/v3/watch", data=body()) as watching:
@@ -409,7 +430,7 @@ async def test_one_json_stream_holds_several_watches() -> None:
         await answers.aclose()
 
     problems: list[object] = []
-    asyncio.get_running_loop().set_exception_handler(lambda _, c: problems.append(c))
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: problems.append(context))
     async with running() as gateway, aiohttp.ClientSession(gateway.url) as http:
         await over_websocket(gateway, http)
         await over_a_body(gateway, http)
