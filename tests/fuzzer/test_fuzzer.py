@@ -50,7 +50,7 @@ def short_run(rounds: Iterable[str]) -> Report:
 
 
 def names(*unions: Any) -> set[str]:
-    return {getattr(one, "__name__", one) for union in unions for one in get_args(union)}
+    return {getattr(kind, "__name__", kind) for union in unions for kind in get_args(union)}
 
 
 @pytest.mark.slow
@@ -123,9 +123,13 @@ def test_the_fuzzer_finds_a_cubic_search_among_siblings(monkeypatch: pytest.Monk
 
     def compare_all(self: ElementSequence, child: int, parent: int, *, right: bool) -> int | None:
         siblings = vars(self).setdefault("children", {}).setdefault((parent, right), [])
-        lower = [one for one in siblings if (self._rank(one), one) < (self._rank(child), child)]
+        lower = [
+            sibling
+            for sibling in siblings
+            if (self._rank(sibling), sibling) < (self._rank(child), child)
+        ]
         if not right:
-            _higher = [one for one in siblings if one not in lower]
+            _higher = [sibling for sibling in siblings if sibling not in lower]
         siblings.append(child)
         return adopt(self, child, parent, right=right)
 
@@ -138,7 +142,8 @@ def test_every_request_of_etcds_api_can_be_drawn() -> None:
     values = Values(Random(0), 4096)
     for method in METHODS.values():
         drawn = [values.of(method.request.DESCRIPTOR, wide=n == 0) for n in range(100)]
-        given = {field.name for one in drawn for field, _ in method.request(**one).ListFields()}
+        requests = [method.request(**fields) for fields in drawn]
+        given = {field.name for request in requests for field, _ in request.ListFields()}
         assert given == set(method.request.DESCRIPTOR.fields_by_name), method.name
 
 
@@ -146,8 +151,8 @@ def test_every_request_of_etcds_api_can_be_drawn() -> None:
 def test_the_allowed_differences_are_those_on_the_page() -> None:
     text = " ".join(PAGE.split())
     assert not [quote for quote in differences.QUOTES if quote not in text]
-    calls = re.findall(r"^\| \*\*.* \| (?:works|refused) \| (.+) \|$", PAGE, re.MULTILINE)
-    unknown = [one for one in calls if not any(quote in one for quote in differences.QUOTES)]
+    notes = re.findall(r"^\| \*\*.* \| (?:works|refused) \| (.+) \|$", PAGE, re.MULTILINE)
+    unknown = [note for note in notes if not any(quote in note for quote in differences.QUOTES)]
     *users, defragment, move, health = unknown
     assert set(users) == {"[below](#users-and-roles)"}
     assert defragment.endswith("It returns when a quorum is done")  # only its time differs

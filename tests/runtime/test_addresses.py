@@ -72,16 +72,18 @@ def disable_ipv6_in_this_thread() -> None:
     """Let socket(AF_INET6) fail as it does with ipv6.disable=1, by a seccomp filter."""
     load = 0x20
     jump_if_equal = 0x15
-    give = 0x06
+    return_value = 0x06
     program = [
         (load, 0, 0, 0),  # the system call
         (jump_if_equal, 0, 3, SOCKET_CALL),
         (load, 0, 0, 16),  # its first argument
         (jump_if_equal, 0, 1, socket.AF_INET6),
-        (give, 0, 0, 0x0005_0000 | errno.EAFNOSUPPORT),
-        (give, 0, 0, 0x7FFF_0000),  # allow
+        (return_value, 0, 0, 0x0005_0000 | errno.EAFNOSUPPORT),
+        (return_value, 0, 0, 0x7FFF_0000),  # allow
     ]
-    code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *one) for one in program))
+    code = ctypes.create_string_buffer(
+        b"".join(struct.pack("HBBI", *instruction) for instruction in program)
+    )
     prctl = ctypes.CDLL(None).prctl
     no_new_privileges = 38
     seccomp = 22

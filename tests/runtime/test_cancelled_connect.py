@@ -50,7 +50,9 @@ def test_a_cancelled_connection_attempt_logs_no_error(
     failures: list[dict[str, Any]] = []
 
     async def cancel_at_each_turn(url: str) -> None:
-        asyncio.get_running_loop().set_exception_handler(lambda _, one: failures.append(one))
+        asyncio.get_running_loop().set_exception_handler(
+            lambda _, context: failures.append(context)
+        )
         for turns in range(TURNS):
             attempt = asyncio.create_task(connect(url))
             for _ in range(turns):

@@ -17,13 +17,13 @@ from dwcp_runtime.event_loop import EventLoop
 
 async def connect_to_a_peer_that_resets() -> socket.socket:
     with socket.create_server(("127.0.0.1", 0)) as server:
-        ours = socket.create_connection(server.getsockname())
-        with server.accept()[0] as theirs:
-            theirs.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        client = socket.create_connection(server.getsockname())
+        with server.accept()[0] as accepted:
+            accepted.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     with pytest.raises(ConnectionError):
-        await asyncio.open_connection(sock=ours, ssl=tls, server_hostname="peer")
-    return ours
+        await asyncio.open_connection(sock=client, ssl=tls, server_hostname="peer")
+    return client
 
 
 def keeps_a_closed_descriptor(new_loop: Callable[[], asyncio.AbstractEventLoop]) -> bool:
@@ -41,16 +41,18 @@ def test_uvloop_still_needs_the_workaround() -> None:
 
 
 async def connect_with_tls(pem: Path) -> tuple[asyncio.Transport, ssl.SSLSocket]:
-    ours = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    theirs = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    ours.check_hostname = False
-    ours.verify_mode = ssl.CERT_NONE
-    theirs.load_cert_chain(pem)
+    client_context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    server_context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    client_context.check_hostname = False
+    client_context.verify_mode = ssl.CERT_NONE
+    server_context.load_cert_chain(pem)
     loop = asyncio.get_running_loop()
     with socket.create_server(("127.0.0.1", 0)) as server:
         (transport, _), peer = await asyncio.gather(
-            loop.create_connection(asyncio.Protocol, *server.getsockname(), ssl=ours),
-            asyncio.to_thread(lambda: theirs.wrap_socket(server.accept()[0], server_side=True)),
+            loop.create_connection(asyncio.Protocol, *server.getsockname(), ssl=client_context),
+            asyncio.to_thread(
+                lambda: server_context.wrap_socket(server.accept()[0], server_side=True)
+            ),
         )
     return transport, peer
 

@@ -21,7 +21,7 @@ def test_a_chain_expires_with_its_first_certificate_and_authorities_may_be_old(
 
     def days_left(*listed: tuple[str, float], is_authority: bool) -> float:
         files = (authority.issue(name, days=days) for name, days in listed)
-        pem = b"".join(one.certificate.read_bytes() for one in files)
+        pem = b"".join(issued.certificate.read_bytes() for issued in files)
         validity = validity_of(pem, now_s, is_authority=is_authority)
         assert validity is not None
         return round((validity.end_s - now_s) / DAY_S, 1)

@@ -20,13 +20,15 @@ from support.replica.ports import free_port
 from support.wait import until
 
 SIZE_MAX = 1_000_000
-both_ways = pytest.mark.parametrize("way", [1, -1], ids=["to the server", "to the client"])
+TO_SERVER = "to the server"
+both_ways = pytest.mark.parametrize("way", [TO_SERVER, "to the client"])
 
 
 @asynccontextmanager
 async def connected(
-    way: int, links: Links | None = None, heartbeat_s: float = 60
+    way: str, links: Links | None = None, heartbeat_s: float = 60
 ) -> AsyncIterator[tuple[FrameSocket, ...]]:
+    """The sending and the receiving end of a connection."""
     accepted: asyncio.Future[FrameSocket] = asyncio.Future()
     is_over = asyncio.Event()
 
@@ -40,10 +42,12 @@ async def connected(
     async with RawTestServer(accept) as server, asyncio.timeout(60):
         port = server.port
         if links is not None:
-            await links.add("server", port := free_port(), server.port)
+            port = free_port()
+            await links.add("server", port, server.port)
         async with dial(f"http://127.0.0.1:{port}", bytes(32), SIZE_MAX, heartbeat_s, 20) as client:
             try:
-                yield (client, await accepted)[::way]
+                server_end = await accepted
+                yield (client, server_end) if way == TO_SERVER else (server_end, client)
             finally:
                 client.abort()
                 is_over.set()
@@ -51,7 +55,7 @@ async def connected(
 
 @both_ways
 @pytest.mark.slow
-async def test_a_frame_may_take_many_heartbeats_but_silence_may_not(way: int) -> None:
+async def test_a_frame_may_take_many_heartbeats_but_silence_may_not(way: str) -> None:
     frames: list[bytes] = []
     async with Links() as links, connected(way, links, heartbeat_s=0.2) as ends:
         links.rate_bps = 8 * SIZE_MAX / 2
@@ -76,7 +80,7 @@ async def test_a_frame_may_take_many_heartbeats_but_silence_may_not(way: int) ->
     ids=["empty fragments", "pings", "pongs", "header of a large frame"],
 )
 async def test_bytes_that_bring_no_message_end_the_connection(
-    way: int, data: bytes, reason: str
+    way: str, data: bytes, reason: str
 ) -> None:
     async with connected(way) as (sender, receiver):
         sender.transport.write(data)
@@ -85,7 +89,7 @@ async def test_bytes_that_bring_no_message_end_the_connection(
 
 
 @both_ways
-async def test_sending_never_waits_and_little_is_read_ahead(way: int) -> None:
+async def test_sending_never_waits_and_little_is_read_ahead(way: str) -> None:
     """This fails if a new version of aiohttp changes either."""
     frames = [b"hello", *[bytes(SIZE_MAX)] * 20]
     async with connected(way) as (sender, receiver):
@@ -98,12 +102,13 @@ async def test_sending_never_waits_and_little_is_read_ahead(way: int) -> None:
         await until(lambda: len(taken) == len(frames), what="all frames")
         await sender.close(reason="done")
         await serving
-        assert (taken, receiver.close_reason) == (frames, "done")
+        assert taken == frames
+        assert receiver.close_reason == "done"
 
 
 async def test_a_frame_that_waits_for_its_turn_is_dropped_with_its_connection() -> None:
     turn: asyncio.Future[None] = asyncio.Future()
-    async with connected(1) as (sender, receiver):
+    async with connected(TO_SERVER) as (sender, receiver):
         sender.send(b"frame")
         await receiver.serve(lambda _frame: sender.abort() or turn)
         assert turn.cancelled()

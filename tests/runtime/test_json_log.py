@@ -1,3 +1,5 @@
+"""Log lines as JSON and as text."""
+
 from __future__ import annotations
 
 import json
@@ -55,5 +57,5 @@ def test_objects_that_a_library_attaches_are_left_out() -> None:
 def test_commands_can_quote_a_log_without_json() -> None:
     line = JsonFormatter(replica="demo-0").format(_record(detail="two\nlines"))
     assert readable(line) == "view-entered: detail two lines"
-    for other in ("Traceback", "7", line[:20]):
-        assert readable(other) == other
+    for text in ("Traceback", "7", line[:20]):
+        assert readable(text) == text

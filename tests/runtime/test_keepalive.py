@@ -25,9 +25,11 @@ pytestmark = pytest.mark.linux
 def idle_times_s(url: str, end: str) -> list[int]:
     """When our sockets send their first probe, if the URL's port is at that end. 0 is never."""
     times = []
-    for one in psutil.Process().net_connections("tcp"):
-        if one.status == psutil.CONN_ESTABLISHED and url.endswith(f":{getattr(one, end).port}"):
-            with socket.socket(fileno=os.dup(one.fd)) as copy:
+    for connection in psutil.Process().net_connections("tcp"):
+        if connection.status == psutil.CONN_ESTABLISHED and url.endswith(
+            f":{getattr(connection, end).port}"
+        ):
+            with socket.socket(fileno=os.dup(connection.fd)) as copy:
                 is_on = copy.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
                 times.append(is_on and copy.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE))
     return times

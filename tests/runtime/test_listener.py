@@ -28,7 +28,7 @@ from support.replica.authority import Authority
 from support.wait import until
 
 FLOODER = "127.0.0.2"
-OTHER = "127.0.0.1"
+HONEST = "127.0.0.1"
 Run = Callable[[Coroutine[Any, Any, None]], None]
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
@@ -75,7 +75,7 @@ class Port:
             lambda reason: self.evicted.update([reason]),
             strangers=self.strangers,
         )
-        self.number = await server.start(OTHER, 0)
+        self.number = await server.start(HONEST, 0)
         try:
             yield server
         finally:
@@ -89,7 +89,7 @@ class Port:
     async def connect(self, host: str, *, tls: bool = True) -> Streams:
         context = client_context() if self.context and tls else None
         reader, writer = await asyncio.open_connection(
-            OTHER, self.number, local_addr=(host, 0), ssl=context
+            HONEST, self.number, local_addr=(host, 0), ssl=context
         )
         self.writers.append(writer)
         return reader, writer
@@ -115,8 +115,9 @@ def test_all_data_arrives_in_order(
             connection.close()
 
     async def scenario() -> None:
-        async with (port := Port(take, context)).open(), asyncio.timeout(20):
-            reader, writer = await port.connect(OTHER)
+        port = Port(take, context)
+        async with port.open(), asyncio.timeout(20):
+            reader, writer = await port.connect(HONEST)
             writer.write(sent)
             assert await reader.read() == hashlib.sha256(sent).digest()
 
@@ -136,17 +137,18 @@ def test_a_flood_is_limited_to_its_share_and_other_addresses_go_first(
         connection.charge(0.005)
 
     async def scenario() -> None:
-        async with (port := Port(take, context, limits)).open():
-            _, other = await port.connect(OTHER)
+        port = Port(take, context, limits)
+        async with port.open():
+            _, honest = await port.connect(HONEST)
             flooders = [await port.connect(FLOODER) for _ in range(20)]
             began_s = monotonic()
             for _, writer in flooders:
                 writer.write(bytes(400_000))
             await until(lambda: len(served) >= 13, what="the flood is under way")
             before = len(served)
-            other.write(b"x")
-            await until(lambda: OTHER in served, what="the other caller is served")
-            assert served.index(OTHER) - before <= 3
+            honest.write(b"x")
+            await until(lambda: HONEST in served, what="the other caller is served")
+            assert served.index(HONEST) - before <= 3
             assert (len(served) - 2) * 0.005 <= 0.05 + 0.1 * (monotonic() - began_s)
 
     run(scenario())
@@ -164,11 +166,12 @@ def test_a_crowd_of_real_clients_is_admitted_one_after_another(run: Run) -> None
         connection.charge(0.0005)
 
     async def scenario() -> None:
-        async with (port := Port(take, None, limits)).open() as server:
-            writers = [(await port.connect(f"127.0.0.{1 + n % 20}"))[1] for n in range(40)]
+        port = Port(take, None, limits)
+        async with port.open() as server:
+            connections = [await port.connect(f"127.0.0.{1 + n % 20}") for n in range(40)]
             await until(lambda: server.strangers.count == 40, what="all are accepted")
             await until(lambda: server.strangers.is_free, what="all are set up")
-            for writer in writers:
+            for _, writer in connections:
                 writer.write(b"123")
             await until(lambda: len(steps) == 120, what="all handshakes")
             assert steps[:40].count(b"3") >= 8
@@ -184,12 +187,13 @@ def test_idle_connections_evict_only_those_of_their_own_address(
     limits = replace(listener.STRANGERS, connections=8)
 
     async def scenario() -> None:
-        async with (port := Port(Accepted.write, context, limits)).open() as server:
-            early = await port.connect(OTHER)
+        port = Port(Accepted.write, context, limits)
+        async with port.open() as server:
+            early = await port.connect(HONEST)
             for _ in range(30):
                 await port.connect(FLOODER, tls=False)
             await until(lambda: port.evicted == {"too-many-connections": 23}, what="evictions")
-            for reader, writer in (early, await port.connect(OTHER)):
+            for reader, writer in (early, await port.connect(HONEST)):
                 writer.write(b"x")
                 assert await reader.read(1) == b"x"
             assert server.strangers.count == 8
@@ -210,16 +214,17 @@ def test_the_address_that_holds_the_most_memory_loses_connections(
         received[connection.host] += len(data)
 
     async def scenario() -> None:
-        async with (port := Port(take, context, limits)).open() as server:
-            _, other = await port.connect(OTHER)
-            other.write(bytes(500_000))
-            await until(lambda: received[OTHER] == 500_000, what="its upload")
+        port = Port(take, context, limits)
+        async with port.open() as server:
+            _, honest = await port.connect(HONEST)
+            honest.write(bytes(500_000))
+            await until(lambda: received[HONEST] == 500_000, what="its upload")
             for _, writer in [await port.connect(FLOODER) for _ in range(8)]:
                 writer.write(bytes(300_000))
             await until(lambda: port.evicted["too-much-memory"] >= 3, what="evictions")
             assert server.strangers.held_bytes <= 2_000_000
-            other.write(b"x")
-            await until(lambda: received[OTHER] == 500_001, what="it is still connected")
+            honest.write(b"x")
+            await until(lambda: received[HONEST] == 500_001, what="it is still connected")
 
     run(scenario())
 
@@ -228,7 +233,8 @@ def test_the_address_that_holds_the_most_memory_loses_connections(
 def test_broken_handshakes_leave_nothing_behind(run: Run, tmp_path: Path) -> None:
     async def scenario() -> None:
         context = Authority(tmp_path).issue("port").context()
-        async with (port := Port(Accepted.write, context)).open() as server:
+        port = Port(Accepted.write, context)
+        async with port.open() as server:
             for data in (b"", b"\x16\x03\x01\x02\x00\x01", b"GET / HTTP/1.1\r\n\r\n"):
                 _, writer = await port.connect(FLOODER, tls=False)
                 await until(lambda: server.strangers.count == 1, what="it is accepted")
@@ -257,16 +263,16 @@ def test_pipelined_requests_wait_for_their_turn(
         app = web.Application()
         app.router.add_get("/", costly)
         server = HttpServer(runner_of(app, shutdown_s=10))
-        port = await server.start(OTHER, 0)
+        port = await server.start(HONEST, 0)
         writers = []
         for data in [b"nonsense\r\n\r\n"] + [b"GET / HTTP/1.1\r\nHost: a\r\n\r\n" * 100] * 10:
-            _, writer = await asyncio.open_connection(OTHER, port, local_addr=(FLOODER, 0))
+            _, writer = await asyncio.open_connection(HONEST, port, local_addr=(FLOODER, 0))
             writer.write(data)
             writers.append(writer)
         await until(lambda: len(served) >= 15, what="the flood is under way")
         before = len(served)
-        async with aiohttp.ClientSession() as http, http.get(f"http://{OTHER}:{port}/"):
-            assert served.index(OTHER) - before <= 10
+        async with aiohttp.ClientSession() as http, http.get(f"http://{HONEST}:{port}/"):
+            assert served.index(HONEST) - before <= 10
         for writer in writers:
             writer.transport.abort()
         await server.close()
@@ -278,10 +284,10 @@ def test_pipelined_requests_wait_for_their_turn(
 def test_a_connection_may_end_together_with_its_first_data(run: Run) -> None:
     async def hang_up() -> None:
         server = HttpServer(runner_of(web.Application(), 1.0, cancels=False))
-        _, writer = await asyncio.open_connection(OTHER, await server.start(OTHER, 0))
+        _, writer = await asyncio.open_connection(HONEST, await server.start(HONEST, 0))
         strangers = server.listener.strangers
         await until(lambda: strangers.count, what="the connection")
-        (accepted,) = strangers.addresses[OTHER].connections
+        (accepted,) = strangers.addresses[HONEST].connections
         await until(lambda: not accepted.is_closing(), what="its transport")
         accepted._pass_on(b"GET / HTTP/1.1\r\n")
         task = accepted.get_protocol()._task_handler
@@ -306,9 +312,9 @@ async def test_credentials_do_not_lift_the_limits_of_a_doubted_caller(is_doubted
     app = web.Application()
     app.router.add_get("/", handle)
     server = HttpServer(runner_of(app, 0.1))
-    port = await server.start(OTHER, 0)
+    port = await server.start(HONEST, 0)
     try:
-        async with aiohttp.ClientSession() as http, http.get(f"http://{OTHER}:{port}/") as answer:
+        async with aiohttp.ClientSession() as http, http.get(f"http://{HONEST}:{port}/") as answer:
             assert await answer.json() is not is_doubted
     finally:
         await server.close()
@@ -326,7 +332,7 @@ def test_a_stream_of_newcomers_does_not_keep_a_costly_login_from_finishing(run: 
         limits = replace(listener.STRANGERS, burst_s=0.001, share=0.5, slice_bytes=1)
         port = Port(take, None, limits)
         async with port.open():
-            for _, writer in await asyncio.gather(*(port.connect(OTHER) for _ in range(40))):
+            for _, writer in await asyncio.gather(*(port.connect(HONEST) for _ in range(40))):
                 writer.write(b"12")
             await until(lambda: b"2" in served, what="a login has finished")
             assert served.index(b"2") < 20
@@ -342,7 +348,7 @@ def test_a_connection_that_has_waited_too_long_is_closed_unopened(
     async def scenario() -> None:
         port = Port(lambda _connection, _data: None, None)
         async with port.open(), asyncio.timeout(10):
-            reader, _ = await port.connect(OTHER)
+            reader, _ = await port.connect(HONEST)
             assert await reader.read() == b""
             assert port.evicted == {"too-many-connections": 1}
 

@@ -36,7 +36,8 @@ async def test_a_server_stops_just_after_a_probe_which_passes(
     await kubelet.answer(never)
     stop.set()
     gap = asyncio.create_task(kubelet.wait_for_gap())
-    assert not (await asyncio.wait([gap], timeout=0.25))[0]
+    done, _ = await asyncio.wait([gap], timeout=0.25)
+    assert not done
     assert await kubelet.answer(never) is None
     await asyncio.wait_for(gap, 20)
 

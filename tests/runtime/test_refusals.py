@@ -1,3 +1,5 @@
+"""How refusals are counted, and when they are reported as lasting."""
+
 from __future__ import annotations
 
 import pytest
@@ -10,12 +12,17 @@ from dwcp_runtime.refusals import OWNERS_MAX, Refusals
 
 
 def test_owners_beyond_the_limit_and_addresses_share_one_series() -> None:
-    counted = Refusals(registry := CollectorRegistry())
+    registry = CollectorRegistry()
+    counted = Refusals(registry)
     for number in range(1000):
         counted.count("watches", Owner("address", str(number)))
         counted.count("watches", Owner("user", str(number)))
     (metric,) = registry.collect()
-    series = {s.labels["owner"]: s.value for s in metric.samples if s.name.endswith("_total")}
+    series = {
+        sample.labels["owner"]: sample.value
+        for sample in metric.samples
+        if sample.name.endswith("_total")
+    }
     assert series == {f"user/{n}": 1 for n in range(OWNERS_MAX)} | {"other": 2000 - OWNERS_MAX}
 
 

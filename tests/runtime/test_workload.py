@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 import time
 from functools import partial
@@ -20,13 +21,14 @@ from support.client.loopback import Loopback, LoopbackMember
 
 
 def test_percentiles_are_accurate_to_one_percent() -> None:
-    dice = random.Random(7)
-    exact = sorted(dice.uniform(0.0001, 2.0) for _ in range(5000))
+    draw = random.Random(7)
+    exact = sorted(draw.uniform(0.0001, 2.0) for _ in range(5000))
     latencies = Latencies()
     for seconds in exact:
         latencies.add(seconds)
     for percent in (1, 50, 99, 100):
-        right_ms = exact[-(-len(exact) * percent // 100) - 1] * 1000
+        rank = math.ceil(len(exact) * percent / 100)
+        right_ms = exact[rank - 1] * 1000
         measured_ms = latencies.percentile_ms(percent)
         assert measured_ms is not None
         assert abs(measured_ms - right_ms) <= right_ms * 0.011
