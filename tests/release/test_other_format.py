@@ -1,7 +1,11 @@
-"""Every command refuses the data of 0.1.0 with the same error, and changes none of it."""
+"""Every command refuses data of an unknown format with the same error, and changes none of it.
+
+The tests take the stored data of a release, and change the format numbers in it.
+"""
 
 from __future__ import annotations
 
+import json
 import re
 import shlex
 import shutil
@@ -11,24 +15,26 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import click
+import msgspec
 import pytest
-import yaml
 from click.testing import CliRunner
 
 from dwcp import Client
 from dwcp.directory import parse_files
 from dwcp.errors import BadCluster
+from dwcp.wire.receipt import FIRST_LINE, MAGIC
 from dwcp.wire.records import OTHER_FORMAT
 from dwcp_cli.examples import EXAMPLES, walk
 from dwcp_cli.group import dwcp
-from dwcp_cli.plugin.cluster import check_format
-from dwcp_cli.plugin.kubectl import KubeError
+from dwcp_operator.backups.encryption import decrypt, encrypt, read_key
+from dwcp_runtime.wire.backup import BackupHead, framed, parts_of
 from support.cli.local import QUICKSTART, Local, local_cluster
 from support.replica.ports import free_port
-from support.stored_data import UNREADABLE, unpacked
+from support.stored_data import FOLDER, UNKNOWN_FORMAT, genesis_in_unknown_format, unpacked
 
-BACKUP = "backups/quickstart-20261229T211537Z.dwcpbackup"
-INCREMENTAL = "backups/quickstart-20261229T211537Z.0001.dwcpbackup"
+STORED = FOLDER / "0.2.0"
+BACKUP = "backups/quickstart-20261231T120649Z.dwcpbackup"
+INCREMENTAL = "backups/quickstart-20261231T120649Z.0001.dwcpbackup"
 VOLUME = "data/members/quickstart-0"
 ANY_GENESIS = "0" * 64
 
@@ -37,15 +43,43 @@ def content_of(folder: Path) -> dict[Path, bytes | None]:
     return {path: path.read_bytes() if path.is_file() else None for path in folder.rglob("*")}
 
 
+def write_directories(folder: Path) -> None:
+    """Write the cluster's directory `data`, and the client's directory `client`."""
+    cluster_file = unpacked(STORED, folder) / "cluster.json"
+    cluster = json.loads(cluster_file.read_text())
+    cluster["format"] = UNKNOWN_FORMAT
+    cluster_file.write_text(json.dumps(cluster))
+    for file in folder.rglob("genesis.msgpack"):
+        file.write_bytes(genesis_in_unknown_format(file.read_bytes()))
+
+
+def write_backups(folder: Path) -> None:
+    shutil.copy(STORED / "backup.key", folder)
+    key = read_key(folder / "backup.key")
+    (folder / "backups").mkdir()
+    shutil.copy(STORED / INCREMENTAL, folder / INCREMENTAL)  # only a full backup names its format
+    stored = (STORED / BACKUP).read_bytes()
+    head, *rest = parts_of(decrypt([stored], key))
+    assert isinstance(head, BackupHead)
+    head = msgspec.structs.replace(head, format=UNKNOWN_FORMAT)
+    frames = [framed(part) for part in (head, *rest)]
+    (folder / BACKUP).write_bytes(b"".join(encrypt(frames, key)))
+
+
+def write_receipt(folder: Path) -> None:
+    body = (STORED / "colour.receipt").read_bytes().removeprefix(FIRST_LINE)
+    (folder / "colour.receipt").write_bytes(MAGIC + b"99\n" + body)
+
+
 @pytest.fixture(autouse=True)
-def old_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Work in a folder with the old data, and check afterwards that it is exactly as it was."""
-    folder = shutil.copytree(UNREADABLE, tmp_path / "old")
+def unknown_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Work in a folder with such data, and check afterwards that it is exactly as it was."""
+    folder = tmp_path / "unknown"
+    folder.mkdir()
     monkeypatch.chdir(folder)
-    data = unpacked(UNREADABLE, folder)
-    Path("client").mkdir()
-    for name in ("client.key", "genesis.msgpack", "epochs.msgpack"):
-        shutil.copy(data / name, "client")
+    write_directories(folder)
+    write_backups(folder)
+    write_receipt(folder)
     # The commands' examples name these files.
     shutil.copy("colour.receipt", "7.receipt")
     Path("certificates").mkdir()
@@ -111,11 +145,6 @@ def test_a_clients_secret_is_refused() -> None:
         parse_files({path.name: path.read_bytes() for path in Path("client").iterdir()})
 
 
-def test_the_kubectl_plugin_refuses_the_resource() -> None:
-    with pytest.raises(KubeError, match=OTHER_FORMAT):
-        check_format(yaml.safe_load(Path("data/manifest.yaml").read_text()))
-
-
 def test_a_member_refuses_its_volume() -> None:
     options = f"--data {VOLUME} --name quickstart-0 --cluster quickstart --namespace default"
     options += f" --client-listen 127.0.0.1:{free_port()} --peer-listen 127.0.0.1:{free_port()}"
@@ -130,7 +159,7 @@ def test_backups_are_refused() -> None:
     lines = [
         f"{command} {source}"
         for command in ("backup export --to new", "backup restore --to new", "backup serve --tls .")
-        for source in (BACKUP, INCREMENTAL, VOLUME, "backups --at 2026-12-29T21:15:40Z")
+        for source in (BACKUP, INCREMENTAL, VOLUME, "backups --at 2026-12-31T12:06:55Z")
     ]
     lines += [f"backup verify {source}" for source in (BACKUP, INCREMENTAL, "backups")]
     options = f"--key-file backup.key --genesis {ANY_GENESIS}"

@@ -22,15 +22,12 @@ import pytest
 import yaml
 
 from dwcp.wire.constants import CLUSTER_VERSION
-from dwcp.wire.records import OTHER_FORMAT
 from support import pinned_numbers
 from support.cli.local import QUICKSTART, Local, left_running, local_cluster
 from support.cli.sites import NAMES, Site, Sites, agree, local_sites, policy_of, with_documents
 from support.freeze import FROZEN
-from support.pages import Page
 from support.replica.next_version import add_resource_fields, with_new_setting, with_next_version
 from support.replica.ports import free_port
-from support.stored_data import KEYS, UNREADABLE, unpacked
 from tools.commands import ROOT, run
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
@@ -319,38 +316,6 @@ def test_a_cluster_with_another_format_is_refused_and_left_as_it_is(
     refused("up", "-f", str(QUICKSTART), "--detach")
     old.ok("up", "-f", str(QUICKSTART), "--detach")
     assert old.ok("get", "colour") == "colour\nblue\n"
-
-
-def test_the_changelog_brings_the_keys_of_0_1_0_across(tmp_path: Path) -> None:
-    clone = tmp_path / "clone"
-    clone.mkdir()
-    with (
-        local_cluster(unpacked(UNREADABLE, tmp_path).rename(clone / ".dwcp")) as old,
-        local_cluster(tmp_path / "new-cluster") as new,
-        Page(ROOT / "CHANGELOG.md", clone, {"GIT_DIR": str(ROOT / ".git")}) as page,
-    ):
-        page.own = {"2379": str(free_port()), "2381": str(free_port())}
-        old.command = [str(tmp_path / "dwcp-0.1.0/.venv/bin/dwcp")]
-        page.run("git archive", "make")
-        old.ok("up", "--detach")
-        keys = old.ok("get", "", "--prefix")
-        assert keys.count("ledger/") == KEYS
-        assert OTHER_FORMAT in page.sh("dwcp status", code=3)
-
-        page.run("dwcp down", "../dwcp-0.1.0/", "dwcp up --create", "dwcp migrate")
-        assert old.ok("get", "", "--prefix") == keys
-        page.run("dwcp del", "dwcp down", "dwcp up")
-        assert not left_running(old.root)
-        assert new.ok("get", "", "--prefix") == keys
-        health = f"http://127.0.0.1:{page.own['2379']}/health"
-        with urllib.request.urlopen(health, timeout=30) as response:
-            assert json.load(response)["health"] == "true"
-        new.ok("lease revoke", new.ok("lease list").split()[-1])
-        assert new.ok("get", "leased") == ""
-
-        # The changelog says that documents and settings such as spec.appendOnly stay behind.
-        assert "notes" not in new.ok("doc list")
-        new.ok("del", "ledger/000")
 
 
 @pytest.mark.parametrize(("mode", "skips_a_release"), [("Datacenter", False), ("Internet", True)])

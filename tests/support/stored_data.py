@@ -15,7 +15,9 @@ import msgspec
 from dwcp import Client, DocumentSettings, Key, Put, StrategyRule
 from dwcp.driver import driver_of
 from dwcp.wire.accounts import AccountsResponse, AccountsSetRequest
+from dwcp.wire.constants import STATE_FORMAT
 from dwcp.wire.operations import Grant
+from dwcp.wire.records import decode_genesis, start_hash
 from dwcp_gateway.auth.accounts import Accounts
 from dwcp_gateway.auth.passwords import hash_password
 from support import operator_formats
@@ -24,9 +26,8 @@ from support.cli.sites import NAMES, agree, local_sites, policy_of, with_documen
 from tools.commands import ROOT, run
 
 FOLDER: Final = ROOT / "tests" / "release" / "fixtures"
-UNREADABLE: Final = FOLDER / "0.1.0"
-"""Written before the formats were frozen. Later versions must refuse it."""
-RELEASES: Final = sorted(set(FOLDER.iterdir()) - {UNREADABLE})
+RELEASES: Final = sorted(FOLDER.iterdir())
+UNKNOWN_FORMAT: Final = STATE_FORMAT + 1
 KEYS: Final = 300
 """Enough for a checkpoint, so that some keys are in the state and others only in the log."""
 GRANT: Final = Grant(key=b"ledger/", range_end=b"ledger0", read=True)
@@ -136,3 +137,9 @@ def unpacked_sites(stored: Path, folder: Path) -> list[Path]:
     """Unpack the stored directories of the sites into `folder`, and return them."""
     run("tar", "-C", folder, "-xf", stored / "sites.tar.xz")
     return [folder / name for name in NAMES]
+
+
+def genesis_in_unknown_format(genesis: bytes) -> bytes:
+    """Change a stored genesis so that it names a state format that this version does not know."""
+    cluster_id = decode_genesis(genesis).record.cluster_id
+    return genesis.replace(start_hash(cluster_id), start_hash(cluster_id, UNKNOWN_FORMAT))

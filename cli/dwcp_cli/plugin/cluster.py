@@ -82,25 +82,11 @@ def on_cluster(command: Callable[..., None]) -> Callable[..., None]:
         if raw is None:
             advice = "see `kubectl get dwcp -A`, and name the namespace with -n"
             raise KubeError(EXIT_NO_CLUSTER, f"no DWCPCluster {name} in this namespace: {advice}")
-        check_format(raw)
         with closing(KubeCluster(kubectl, raw, client)) as cluster:
             context.meta[PLUGIN_COMMAND] = cluster.plugin_command
             command(cluster, **arguments)
 
     return KUBECTL_OPTIONS(run)
-
-
-def check_format(raw: Object) -> None:
-    """Raise KubeError if the resource belongs to an older, incompatible version of DWCP.
-
-    We recognize such a resource by `spec.clients`, which used to be a list of plain names. We do
-    not look up the version in the cluster's signed configuration, because the user may lack
-    permission to read that configuration.
-    """
-    if any(isinstance(entry, str) for entry in raw["spec"].get("clients", ())):
-        from dwcp.wire.records import OTHER_FORMAT
-
-        raise KubeError(EXIT_NO_CLUSTER, f"{raw['metadata']['name']}: {OTHER_FORMAT}")
 
 
 class KubeCluster:

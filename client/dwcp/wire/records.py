@@ -71,7 +71,7 @@ The value is a hash, so nobody has a matching private key.
 """
 OTHER_FORMAT: Final = (
     "another version of DWCP wrote this data, and this version cannot read it: use that version. "
-    "The changelog shows how to copy the keys to a new cluster with `dwcp migrate`"
+    "While it runs, `dwcp migrate` can copy the keys from its gateway to a new cluster"
 )
 
 

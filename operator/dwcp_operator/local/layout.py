@@ -307,7 +307,7 @@ class SupervisorFile(Struct, frozen=True):
     version: str
     boot_start: str = ""
     directory: str = ""
-    """The `directory_id` of the process's cluster. Empty if version 0.1.0 wrote the file."""
+    """The `directory_id` of the process's cluster."""
     problem: str = ""
     """Why the supervisor's last reconcile failed. After a failure, status.json may be outdated."""
 
@@ -325,6 +325,6 @@ def read_process(file: Path) -> SupervisorFile | None:
     try:
         process = msgspec.json.decode(file.read_bytes(), type=SupervisorFile)
         # If the directory was copied, the file names a process of the original cluster.
-        return process if process.directory in ("", directory_id(file.parent)) else None
+        return process if process.directory == directory_id(file.parent) else None
     except (FileNotFoundError, msgspec.DecodeError):
         return None

@@ -32,7 +32,7 @@ from support.kube.genesis_setup import (
 )
 from support.kube.rounds import condition, lease_lost_after, rounds, status_of
 from support.kube.subjects import UID, resource
-from support.stored_data import UNREADABLE, unpacked
+from support.stored_data import RELEASES, genesis_in_unknown_format, unpacked
 
 OLD_CLUSTER_ID = UID.replace("-", "")
 TAG = UID[:8]
@@ -462,11 +462,11 @@ async def test_a_recovery_outlives_the_operator_the_status_and_the_answer(shop: 
 # --- another format ------------------------------------------------------------------------------
 
 
-async def begin_with_old_records(shop: Namespace, scratch: Path) -> None:
+async def begin_with_unknown_format(shop: Namespace, scratch: Path) -> None:
     await shop.begin()
-    old = unpacked(UNREADABLE, scratch)
+    old = unpacked(RELEASES[0], scratch)
     files = {
-        "record.msgpack": (old / "genesis.msgpack").read_bytes(),
+        "record.msgpack": genesis_in_unknown_format((old / "genesis.msgpack").read_bytes()),
         "epochs.msgpack": (old / "epochs.msgpack").read_bytes(),
     }
     shop.get("configmaps", f"demo-{TAG}-genesis")["binaryData"] = encoded(files)
@@ -478,7 +478,7 @@ async def begin_with_old_records(shop: Namespace, scratch: Path) -> None:
 async def test_a_cluster_of_another_format_is_refused_whatever_its_spec_is(
     shop: Namespace, tmp_path: Path, spec: Object
 ) -> None:
-    await begin_with_old_records(shop, tmp_path)
+    await begin_with_unknown_format(shop, tmp_path)
     shop.get("dwcpclusters", "demo")["spec"] = spec
     await shop.run()
     assert OTHER_FORMAT in condition(shop.server, "Degraded")["message"]
@@ -488,7 +488,7 @@ async def test_a_cluster_of_another_format_is_refused_whatever_its_spec_is(
 async def test_volumes_of_another_format_are_neither_adopted_nor_recovered(
     shop: Namespace, tmp_path: Path
 ) -> None:
-    await begin_with_old_records(shop, tmp_path)
+    await begin_with_unknown_format(shop, tmp_path)
     shop.delete()
     claims = {name: deepcopy(shop.get(CLAIMS, name)) for name in shop.server.names(CLAIMS)}
     shop.create()
