@@ -21,6 +21,8 @@ from compare import page
 ROOT: Final = Path(__file__).resolve().parents[2]
 FOLDER: Final = ROOT / "benchmarks" / "results"
 CHANGED: Final = " with changes"
+SHA_FLAGS: Final = frozenset({"sha_ni", "sha2"})
+"""What Linux calls the SHA-256 instructions of x86 and of ARM."""
 
 
 @dataclass(frozen=True)
@@ -56,6 +58,13 @@ def python_build() -> str:
     return f"{platform.python_version()} ({build})"
 
 
+def has_sha_instructions(cpu_info: Path = Path("/proc/cpuinfo")) -> bool | None:
+    """Whether the processor computes SHA-256 in hardware. None if the system does not say."""
+    if not cpu_info.exists():
+        return None
+    return not SHA_FLAGS.isdisjoint(cpu_info.read_text().split())
+
+
 def save(
     part: str, targets: Sequence[TargetResult], figures: Sequence[Any] = (), **about: Any
 ) -> None:
@@ -64,6 +73,7 @@ def save(
         "commit": commit(),
         "date": f"{datetime.now(UTC):%Y-%m-%d}",
         "cores": os.cpu_count(),
+        "has_sha_instructions": has_sha_instructions(),
         "python": python_build(),
         **about,
         "targets": [asdict(outcome) for outcome in targets],

@@ -21,7 +21,11 @@ def head(*cells: str) -> list[str]:
 
 def source(run: Run) -> str:
     """When and on what a run was measured."""
-    return f"{run['date']}, commit {run['commit']}, {run['cores']} cores, Python {run['python']}"
+    processor = f"{run['cores']} cores"
+    has_sha = run.get("has_sha_instructions")
+    if has_sha is not None:
+        processor += " with SHA instructions" if has_sha else " without SHA instructions"
+    return f"{run['date']}, commit {run['commit']}, {processor}, Python {run['python']}"
 
 
 def values(run: Run, field: str, **where: object) -> list[float]:

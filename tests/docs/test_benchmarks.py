@@ -102,6 +102,26 @@ def test_the_performance_page_names_each_run_that_it_shows(results: ModuleType) 
     assert performance_page(results, others | own) == page
 
 
+@pytest.mark.parametrize(
+    ("flags", "words"),
+    [
+        ("flags : avx2 sha_ni", "cores with SHA instructions,"),
+        ("Features : aes sha1 sha2", "cores with SHA instructions,"),
+        ("flags : avx2 tpr_shadow", "cores without SHA instructions,"),
+        (None, "cores,"),
+    ],
+)
+def test_the_page_says_whether_the_processor_had_sha_instructions(
+    results: ModuleType, tmp_path: Path, flags: str | None, words: str
+) -> None:
+    cpu_info = tmp_path / "cpuinfo"
+    if flags is not None:
+        cpu_info.write_text(flags)
+    run = invented(results) | {"has_sha_instructions": results.has_sha_instructions(cpu_info)}
+    page = performance_page(results, results.load() | {"etcd": run})
+    assert f"commit 0123abcd, 1 {words}" in page
+
+
 def test_each_data_file_is_from_one_commit_and_has_three_rounds(results: ModuleType) -> None:
     for part, run in results.load().items():
         assert not run["commit"].endswith(results.CHANGED), f"measure {part} again"
