@@ -15,6 +15,7 @@ DOCS = Path(__file__).resolve().parent
 CONSOLE = DOCS.parent / "operator/console"
 MERMAID = CONSOLE / "node_modules" / "@mermaid-js" / "tiny"
 FRONT_PAGE = "introduction.md"
+TUTORIALS = ("local", "kubernetes", "sites", "fleet", "tour")
 
 
 def on_config(config: Any, **_: object) -> Any:
@@ -23,7 +24,7 @@ def on_config(config: Any, **_: object) -> Any:
     menu: list[Any] = [
         {"Introduction": FRONT_PAGE},
         {"All pages": "README.md"},
-        {"Tutorial": [f"tutorial/{name}.md" for name in ("local", "kubernetes", "sites", "fleet")]},
+        {"Tutorial": [f"tutorial/{name}.md" for name in TUTORIALS]},
     ]
     for section in sections:
         title, _, text = section.partition("\n")

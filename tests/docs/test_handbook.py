@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import subprocess
 import sys
 from functools import partial
@@ -25,14 +24,6 @@ def block(language: str) -> str:
 @pytest.mark.lint
 def test_the_manifest_is_valid() -> None:
     assert load_manifest(block("yaml")).spec.replicas == 6
-
-
-@pytest.mark.lint
-def test_the_metrics_exist() -> None:
-    reference = (DOCS / "reference" / "metrics.md").read_text()
-    assert not [
-        metric for metric in re.findall(r"`dwcp_\w+`", PAGE.read_text()) if metric not in reference
-    ]
 
 
 @pytest.mark.slow

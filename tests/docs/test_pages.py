@@ -27,6 +27,7 @@ WHOLE = {
     "tutorial/local.md": "docs/test_tutorial.py",
     "tutorial/sites.md": "docs/test_tutorial.py",
     "tutorial/fleet.md": "docs/test_tutorial.py",
+    "tutorial/tour.md": "docs/test_tutorial.py",
     "tutorial/kubernetes.md": "kube/guides/test_tutorial.py",
     "how-to/operations.md": "docs/test_handbook.py",
 }
@@ -111,3 +112,10 @@ def test_commands_and_options_exist(name: str) -> None:
             assert command is not None, line
         known = {"--help", *(word for option in command.params for word in option.opts)}
         assert {word.partition("=")[0] for word in words if re.match("-.", word)} <= known, line
+
+
+@pytest.mark.parametrize("name", ["how-to/operations.md", "tutorial/tour.md"])
+def test_the_metrics_exist(name: str) -> None:
+    reference = (pages.DOCS / "reference" / "metrics.md").read_text()
+    metrics = re.findall(r"`dwcp_\w+`", (pages.DOCS / name).read_text())
+    assert not [metric for metric in metrics if metric not in reference]

@@ -21,6 +21,7 @@ ROOT = Path(__file__).resolve().parents[2]
         "local.md",
         pytest.param("sites.md", marks=pytest.mark.slow),
         pytest.param("fleet.md", marks=pytest.mark.slow),
+        pytest.param("tour.md", marks=pytest.mark.slow),
     ],
 )
 def test_the_commands_of_the_tutorial_print_what_it_shows(tmp_path: Path, name: str) -> None:
