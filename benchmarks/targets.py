@@ -4,7 +4,7 @@
 
 Four members run on this machine as processes; between sites, a proxy in front of each peer port
 delays the traffic (the kernel may not delay packets here). `dwcp bench write` loads them, with its
-client beside a member: once with one client, for latency, and once with many, for throughput. Every
+own links not delayed: once with one client, for latency, and once with many, for throughput. Every
 answer is verified by f+1 replies.
 """
 
@@ -27,6 +27,7 @@ from dwcp_runtime.event_loop import EventLoop
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
 
+from compare.modes_page import ROUND_TRIPS_MS
 from compare.results import TargetResult, save
 
 from dwcp.wire.records import Protocol, Settings
@@ -60,18 +61,18 @@ SITES = (
     Site(
         "Datacenter",
         "one data centre: loopback",
-        None,
+        ROUND_TRIPS_MS["Datacenter"],
         "raft",
         Target(10_000, 100),
     ),
     Site(
         "Hybrid",
         "four cities of one country",
-        25,
+        ROUND_TRIPS_MS["Hybrid"],
         "raft",
         Target(1_000, 1_000),
     ),
-    Site("Internet", "four continents", 120, "pbft", Target(100, 5_000)),
+    Site("Internet", "four continents", ROUND_TRIPS_MS["Internet"], "pbft", Target(100, 5_000)),
 )
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any, Final
 
-from compare import edits_page, regions_page, sizing_page
+from compare import edits_page, modes_page, regions_page, sizing_page
 from compare.tables import Run, head, row, source, values
 from dwcp_sim.page import rewritten
 
@@ -19,6 +19,7 @@ COMET: Final = "CometBFT"
 REPLICAS: Final = 4
 PERFORMANCE: Final = "docs/reference/performance.md"
 NOT_MEASURED: Final = "Not measured yet."
+NO_FIGURE: Final = "-"
 LARGE: Final = ("pages", "delete", "revoke", "compact")
 GOAL_PER_SECOND: Final = 10_000
 GOAL_P99_MS: Final = 100
@@ -33,12 +34,17 @@ def generated(root: Path, runs: Runs) -> dict[Path, str]:
     shown = {"expect": _expect, "loads": _loads, "large": _large}
     blocks: dict[str, dict[str, Iterable[str]]] = {
         PERFORMANCE: {name: lines(run) if run else () for name, lines in shown.items()},
-        "README.md": {"figures": _summary(run, runs.get("regions")) if run else ()},
+        "README.md": {"figures": _summary(runs) if run else ()},
         "docs/reference/sizing.md": {"cpu": _cpu(runs), "tasks": sizing_page.tasks(runs)},
         "benchmarks/README.md": {"results": _results(runs)},
         edits_page.PAGE: {"edits": edits_page.section(runs["edits"]) if "edits" in runs else ()},
     }
     blocks[PERFORMANCE]["values"] = _larger_values(runs["values"]) if "values" in runs else ()
+    if modes := runs.get("modes"):
+        blocks["README.md"]["modes"] = modes_page.overview(modes)
+        blocks[PERFORMANCE]["modes"] = modes_page.details(modes)
+    if comet := runs.get("cometbft"):
+        blocks[PERFORMANCE]["cometbft"] = _comet_details(comet)
     files = {}
     if regions := runs.get("regions"):
         files[root / regions_page.PLOT] = regions_page.plot(regions)
@@ -89,18 +95,52 @@ def _ratio(run: Run, case: str) -> str:
     return f"{median(ours / theirs for ours, theirs in zip(*rounds, strict=True)):.2f}"
 
 
-def _summary(run: Run, regions: Run | None) -> Iterator[str]:
-    yield from head(f"on one machine with {run['cores']} cores", "DWCP", "etcd")
+def _summary(runs: Runs) -> Iterator[str]:
+    """The README's costs. The runs use different clients, so each row shows only one run."""
+    run = runs["etcd"]
+    yield from head(f"on one machine with {run['cores']} cores", "DWCP", ETCD, COMET)
     for words, case, field, form in (
         ("a single write", "lone", "p50_ms", "{:.1f} ms"),
-        (run["cases"]["puts"][0], "puts", "per_second", "{:,.0f} a second"),
+        (run["cases"]["puts"][0], "puts", "per_second", "{:,.0f}/s"),
         (run["cases"]["pages"][0], "pages", "seconds", "{:.2f} s"),
     ):
         both = (_median(run, field, system=name, case=case) for name in (GATEWAY, ETCD))
         failed = " (calls failed)" if _has_failed(run, case) else ""
-        yield row(words + failed, *map(form.format, both))
-    if regions:
-        yield regions_page.readme_row(regions)
+        yield row(words + failed, *map(form.format, both), NO_FIGURE)
+    if regions := runs.get("regions"):
+        yield row(*regions_page.readme_cells(regions), NO_FIGURE)
+    if comet := runs.get("cometbft"):
+        yield from _comet_summary(comet)
+
+
+def _comet_summary(run: Run) -> Iterator[str]:
+    for words, clients, field, form in (
+        ("PBFT, from Python: a single write", 1, "p50_ms", "{:.1f} ms"),
+        ("PBFT, from Python: 256 callers", 256, "ops_per_second", "{:,.0f}/s"),
+    ):
+        ours, theirs = _comet_pair(run, clients, field, form)
+        yield row(words, ours, NO_FIGURE, theirs)
+
+
+def _comet_details(run: Run) -> Iterator[str]:
+    yield from head("callers", "puts/s", "median, ms", "p99, ms")
+    columns = {"ops_per_second": "{:,.0f}", "p50_ms": "{:.1f}", "p99_ms": "{:.1f}"}
+    for clients in sorted(set(values(run, "clients"))):
+        pairs = (_comet_pair(run, clients, field, form) for field, form in columns.items())
+        yield row(f"{clients:,}", *map(" / ".join, pairs))
+    yield ""
+    yield f"This table is from a separate run of {run['rounds']} rounds: {source(run)}."
+
+
+def _comet_pair(run: Run, clients: float, field: str, form: str) -> Iterator[str]:
+    """The medians of DWCP and CometBFT."""
+    for system in (INTERNET, COMET):
+        errors = values(run, "errors", system=system, clients=clients)
+        # A round that failed as a whole has left no figure.
+        if any(errors) or len(errors) < run["rounds"]:
+            yield "calls failed"
+        else:
+            yield form.format(_median(run, field, system=system, clients=clients))
 
 
 def _expect(run: Run) -> Iterator[str]:

@@ -32,14 +32,14 @@ def ratio_away(run: Run, operation: str, field: str = "p50_ms") -> float:
     return median(_ratio(run, region, operation, field) for region in away)
 
 
-def readme_row(run: Run) -> str:
+def readme_cells(run: Run) -> list[str]:
     """The latencies of both stores, on average over all regions."""
-    words = "a get / a put [across seven simulated regions](docs/reference/regions.md), on average"
+    words = "mean get / put, [seven simulated regions](docs/reference/regions.md)"
     cells = [
         f"{_mean_ms(run, store, 'get'):.0f} / {_mean_ms(run, store, 'put'):.0f} ms"
         for store in STORES
     ]
-    return row(words, *cells)
+    return [words, *cells]
 
 
 def totals(run: Run) -> Iterator[str]:

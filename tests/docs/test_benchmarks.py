@@ -67,7 +67,30 @@ def test_the_ratio_away_from_the_leaders_leaves_out_both_of_them(results: Module
 
 def test_the_readme_follows_the_data_of_the_performance_page(results: ModuleType) -> None:
     runs = results.load() | {"etcd": invented(results, p50_ms=7)}
-    assert "| 7.0 ms | 1.0 ms |" in results.page.generated(ROOT, runs)[ROOT / "README.md"]
+    assert "| 7.0 ms | 1.0 ms |" in readme(results, runs)
+
+
+def readme(results: ModuleType, runs: dict[str, Any]) -> str:
+    return str(results.page.generated(ROOT, runs)[ROOT / "README.md"])
+
+
+def test_the_readme_follows_the_data_of_the_modes(results: ModuleType) -> None:
+    runs = results.load()
+    internet = runs["modes"]["figures"][-1]
+    internet["one"]["p50_ms"] = 77
+    internet["many"] |= {"ops_per_second": 1234, "errors": 1}
+    assert "| PBFT | push, gossip | 77 ms | 1,234 (calls failed) |" in readme(results, runs)
+
+
+def test_the_readme_compares_cometbft_only_with_dwcp_in_the_same_run(results: ModuleType) -> None:
+    runs = results.load()
+    figures = runs["cometbft"]["figures"]
+    for figure in figures:
+        figure["p50_ms"] = 3 if figure["system"] == "CometBFT" else 2
+    assert "| 2.0 ms | - | 3.0 ms |" in readme(results, runs)
+
+    figures[0]["errors"] = 1
+    assert "| calls failed | - | 3.0 ms |" in readme(results, runs)
 
 
 def invented(results: ModuleType, **ours: float) -> dict[str, Any]:
@@ -93,8 +116,10 @@ def performance_page(results: ModuleType, runs: dict[str, Any]) -> str:
 def test_the_performance_page_names_each_run_that_it_shows(results: ModuleType) -> None:
     runs = results.load()
     own = {"etcd": invented(results), "values": invented(results) | {"commit": "4567cdef"}}
+    own["modes"] = runs["modes"] | {"commit": "89ab"}
+    own["cometbft"] = runs["cometbft"] | {"commit": "cd01"}
     page = performance_page(results, runs | own)
-    assert re.findall(r"commit (\w+)", page) == ["0123abcd", "4567cdef"]
+    assert re.findall(r"commit (\w+)", page) == ["0123abcd", "4567cdef", "89ab", "cd01"]
     other_digits = str.maketrans("123456789", "234567891")
     others = json.loads(
         json.dumps(runs), parse_float=lambda number: float(number.translate(other_digits))
@@ -162,6 +187,7 @@ def test_the_page_says_what_was_reached(
     results: ModuleType, ours: dict[str, float], goal: str, ratio: str
 ) -> None:
     page = performance_page(results, results.load() | {"etcd": invented(results, **ours)})
+    page = page.partition("## Each mode")[0]
     assert page.count(f"| {goal}") == 2
     assert set(re.findall(r"^\| \w+ \| \d[^|]+ \| ([^|]+) \|", page, re.MULTILINE)) == {ratio}
 

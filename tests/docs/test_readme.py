@@ -17,12 +17,10 @@ README = pages.DOCS.parent / "README.md"
 
 def test_the_readme_shows_the_columns_of_kubectl_get() -> None:
     columns = ["NAME", *(name.upper() for name, *_ in PRINTER_COLUMNS if name not in WIDE)]
-    tables = [step.shown for step in pages.steps(README) if step.command == "kubectl get dwcp"]
-    assert len(tables) == 2, "before and after scaling"
-    for table in tables:
-        header, row = (table or "").splitlines()
-        assert header.split() == columns
-        assert len(row.split()) == len(columns)
+    (table,) = (step.shown for step in pages.steps(README) if step.command == "kubectl get dwcp")
+    header, row = (table or "").splitlines()
+    assert header.split() == columns
+    assert len(row.split()) == len(columns)
 
 
 def test_the_first_two_commands_are_the_demo_and_the_tests() -> None:
@@ -32,9 +30,15 @@ def test_the_first_two_commands_are_the_demo_and_the_tests() -> None:
     assert commands[:2] == ["make demo", "make test"]
 
 
-def test_the_first_screen_leads_from_a_clone_to_a_ready_cluster() -> None:
-    screen = README.read_text().splitlines()[:21]
-    commands = [" ".join(line.split()[1:3]) for line in screen if line.startswith("$ ")]
+def test_the_first_screen_shows_the_modes() -> None:
+    screen = README.read_text().splitlines()[:23]
+    rows = [line.split()[1] for line in screen if line.startswith("| ")]
+    assert rows == ["mode", "Datacenter", "Hybrid", "Internet"]
+
+
+def test_the_second_block_leads_from_a_clone_to_a_ready_cluster() -> None:
+    _, block = pages.BLOCK.findall(README.read_text())[1]
+    commands = [" ".join(line.split()[1:3]) for line in block.splitlines() if line.startswith("$ ")]
     assert commands[:3] == ["make deploy", "kubectl apply", "kubectl wait"]
 
 

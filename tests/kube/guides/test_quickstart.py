@@ -297,7 +297,7 @@ def test_the_console_allows_what_kubernetes_allows(
 def test_the_readme_shows_what_kubectl_prints(cluster: Cluster, readme: pages.Page) -> None:
     """Runs last, because it leaves seven members."""
     steps = pages.steps(ROOT / "README.md")
-    before, after = (step for step in steps if step.command == "kubectl get dwcp")
+    (after,) = (step for step in steps if step.command == "kubectl get dwcp")
 
     def missing(step: pages.Step) -> str:
         header, row = readme.sh(step.command).splitlines()
@@ -306,8 +306,7 @@ def test_the_readme_shows_what_kubectl_prints(cluster: Cluster, readme: pages.Pa
         # The columns after STATUS depend on the cluster's history.
         return "" if row.split()[:4] == shown_row.split()[:4] else f"{shown_row}, not {row}"
 
-    cluster.sandbox.wait_until(lambda: missing(before), 60)
-    readme.run("kubectl scale")
+    readme.run("kubectl wait", "kubectl scale")
     cluster.sandbox.wait_until(lambda: missing(after), 120)
 
 
