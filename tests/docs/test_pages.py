@@ -65,7 +65,7 @@ NOT_RUN = {
 
 def named_by_tests(name: str) -> Iterator[str]:
     """The arguments of `page.run` and `page.serve` inside `with Page(name, ...) as page`."""
-    for file in ("docs/test_how_to.py", "kube/guides/test_how_to.py"):
+    for file in ("docs/test_how_to.py", "docs/test_encryption.py", "kube/guides/test_how_to.py"):
         for block in ast.walk(ast.parse((TESTS / file).read_text())):
             if isinstance(block, ast.With) and f"Page({name!r}," in ast.unparse(block.items[-1]):
                 calls = (node for node in ast.walk(block) if isinstance(node, ast.Call))
