@@ -1,7 +1,7 @@
 """Reads the files that a client needs, from a directory or from a Kubernetes Secret.
 
-    genesis.msgpack   the *genesis*: the cluster's first signed list of members and clients
-    epochs.msgpack    later versions of that list, if any; each version is an *epoch record*
+    genesis.msgpack   the genesis
+    epochs.msgpack    later epoch records, if any
     learned.msgpack   newer records that the client has saved, if any (learned_records.py)
     client.key        the client's private key
     ca.crt            the authority for the members' TLS certificates, if there is one

@@ -6,9 +6,6 @@ manifest, and runs the members and the gateway. `dwcp up` does one of three thin
     with --dry-run        `dry_run` says what would change
     no supervisor runs    layout.prepare stores the manifest, and a new supervisor starts
     a supervisor runs     layout.apply stores the manifest, and `wait_applied` waits for its effect
-
-Several organizations can share one cluster. Each runs a part, called a site, and all of them sign
-a policy that lists the sites.
 """
 
 from __future__ import annotations

@@ -43,8 +43,8 @@ class Retained:
     - `recovered_from`: if the cluster was itself recovered, the id of the source cluster.
     - `has_other_backup`: the new resource names a backup, and the earlier cluster did not start
       from that backup.
-    - `is_site`: several organizations share the cluster. They must recover it together, so the
-      new resource has to adopt it first.
+    - `is_site`: several sites share the cluster. They must recover it together, so the new resource
+      has to adopt it first.
     - `has_other_format`: this version of DWCP cannot read the volumes.
     - `has_lost_history`: the cluster's history *went back*, meaning that its members lost log
       entries. One possible cause is that their volumes were swapped for older ones.

@@ -116,7 +116,7 @@ class Problems:
             return response
 
     async def etcd_path(self, _request: web.Request) -> web.Response:
-        """Refuse requests for etcd's API. A replica accepts only signed requests (envelopes)."""
+        """Refuse requests for etcd's API. A replica accepts only signed envelopes."""
         self._metrics.refused("etcd-path")
         message = (
             "a replica accepts only signed envelopes. For etcd's API, connect to `dwcp "

@@ -2,7 +2,7 @@
 
 A restarted member executes its recent log entries again. If the state machine's code has changed,
 the new results may differ from the results that clients received. To detect that, the member keeps
-a *mark* for each recent entry, with a hash of the entry's results.
+a result mark for each recent entry.
 
 The file `results` is a ring buffer with one mark per slot. A mark is written before the client gets
 its answer, but the file is not synced. A power failure or a full disk can therefore lose the latest

@@ -1,8 +1,8 @@
 """Decides whether a client's envelope is passed on to the consensus engine.
 
 The envelope must be valid and new. It must also fit into the engine's pool of waiting requests,
-where each client has a limited share. If several organizations run the cluster, all clients of one
-organization use the same share.
+where each client has a limited share. If several sites run the cluster, all clients of one site use
+the same share.
 
 The replica process and the simulator both use these rules, in this order:
 

@@ -7,8 +7,7 @@
     records.undo()  # or records.keep()
 
 `UndoRecords` also tracks the total size of the records, which the store's quota limits. A second
-counter tracks the size of the *history*: the records with old versions, which a compaction can
-delete.
+counter tracks the size of the history, which a compaction can delete.
 """
 
 from __future__ import annotations

@@ -2,9 +2,9 @@
 
 Clients send three kinds of request. Each kind has its own method in `Admission`:
 
-    admit    an *envelope* has operations for the replicated log     --> the consensus engine
-    ask      a *query* has reads that bypass the log                 --> read_queue.py
-    watch    a *pull* asks for the next page of a watch's events     --> pending_pulls.py
+    admit    an envelope has operations for the replicated log     --> the consensus engine
+    ask      a query has reads that bypass the log                 --> read_queue.py
+    watch    a pull asks for the next page of a watch's events     --> pending_pulls.py
 
 An invalid request gets `Rejected`. If the member is overloaded or behind, it sends `BusyReply`, and
 the client tries again. All answers are signed, including these two.
