@@ -4,8 +4,8 @@ A local cluster lives in a data directory, which contains its manifest. The supe
 manifest, and runs the members and the gateway. `dwcp up` does one of three things:
 
     with --dry-run        `dry_run` says what would change
-    no supervisor runs    layout.prepare stores the manifest, and a new supervisor starts
-    a supervisor runs     layout.apply stores the manifest, and `wait_applied` waits for its effect
+    no supervisor runs    prepare.py stores the manifest, and a new supervisor starts
+    a supervisor runs     apply.py stores the manifest, and `wait_applied` waits for its effect
 """
 
 from __future__ import annotations

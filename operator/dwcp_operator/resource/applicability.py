@@ -12,7 +12,7 @@ a test fails if a field has no row.
 A field that has its default value is treated as unset. The API server fills in
 defaults, so we cannot tell whether the user wrote such a field.
 
-The sites of a shared cluster agree on their shared settings in spec.policy. Fields that the policy
+The sites of a shared cluster agree on their settings in spec.policy. Fields that the policy
 replaces, such as spec.replicas, are refused.
 """
 
