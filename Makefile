@@ -66,6 +66,7 @@ lock: .venv/bin/pip ## update the locked requirements
 	@$(LOCK) --group audit -o tools/requirements-audit.txt
 	@$(LOCK) --group build -o tools/requirements-build.txt
 	@$(LOCK) --group install -o tools/requirements-install.txt
+	@$(LOCK) --group mutants -c tools/requirements-dev.txt -o tools/requirements-mutants.txt
 	@$(LOCK) pyproject.toml examples/shop/requirements.in -o tests/support/peers/environments/shop.txt
 
 .PHONY: audit
@@ -110,6 +111,11 @@ test-slow: setup-all ## planted bugs, campaigns, fuzzers and other programs, or 
 
 test-kube: setup-all ## the tests on real Kubernetes, which it installs, or one JOB=main (Debian, as root)
 	@PYTHONPATH=tests $(BIN)/python -m support.jobs kube $(JOB)
+
+.PHONY: mutants
+mutants: setup-dev ## count how many of 100 random small bugs the tests catch; takes SEED, COUNT, CODE and TESTS
+	@tools/install.sh -r tools/requirements-mutants.txt
+	@SSL_CERT_FILE=/dev/null $(BIN)/python -m tools.mutants $(SEED:%=--seed=%) $(COUNT:%=--count=%) $(CODE:%='--code=%') $(TESTS)
 
 .PHONY: rehearsal
 rehearsal: setup-dev ## an hour of production on real Kubernetes, as root; or only STEPS="upgrade restore"; writes build/rehearsal

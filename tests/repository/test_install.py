@@ -40,6 +40,7 @@ def make(checkout: Path, *arguments: str, **variables: str) -> subprocess.Comple
 def test_the_preferred_pythons_have_all_wheels(version: str, tmp_path: Path) -> None:
     command = [sys.executable, "-m", "uv", "pip", "install", "--system-certs", "--dry-run"]
     command += ["--only-binary=:all:", f"--python-version={version}", f"--target={tmp_path}"]
+    command.append("--no-binary=yattag")  # pure Python, and only for `make mutants`
     for lock in sorted(ROOT.glob("tools/requirements*.txt")):
         subprocess.run([*command, "-r", lock], check=True)
 
