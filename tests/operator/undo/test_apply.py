@@ -1,0 +1,179 @@
+"""Which keys an undo writes, and which it leaves alone."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from dwcp import Client
+from dwcp.wire.constants import MAX_ENVELOPE_BYTES, MAX_KEY_BYTES
+from dwcp.wire.operations import AlarmRequest, KeyChange
+from dwcp.wire.rights import ClientRights
+from dwcp_operator.undo.apply import Undo
+from dwcp_operator.undo.errors import UndoError
+from dwcp_operator.undo.plan import Plan, State
+from dwcp_operator.undo.sources import Revisions
+from support.client.in_process import connected_cluster
+
+pytestmark = pytest.mark.thorough
+
+NO_OPTIONS = {"overwrite": False, "without_lease": False, "include_leased": False}
+ENDED_LEASE = 999
+
+
+@pytest.fixture
+async def client(tmp_path: Path) -> AsyncIterator[Client]:
+    async with connected_cluster(tmp_path, append_only=("log/",)) as (connected, _):
+        yield connected
+
+
+async def save(plan: Plan, client: Client, *changes: KeyChange) -> None:
+    """Fill the plan, for a mistake that ends at the present revision."""
+    status = await client.store_status()
+    plan.fill(status.header.revision, lambda: plan.add(changes))
+
+
+async def compare(plan: Plan, client: Client, **options: bool) -> Undo:
+    undo = Undo(plan, **(NO_OPTIONS | options))
+    await undo.compare(client)
+    return undo
+
+
+async def mistaken_put(client: Client, key: bytes, old: bytes | None, lease: int = 0) -> KeyChange:
+    put = await client.put(key, "wrong", lease=lease)
+    return KeyChange(key, old, mod_revision=put.revision)
+
+
+def states(plan: Plan) -> dict[str, str]:
+    return {row.key.decode(): row.state for row in plan.rows(*State)}
+
+
+async def test_each_option_adds_only_its_own_keys(plan: Plan, client: Client) -> None:
+    lease = await client.lease_grant(600)
+    await client.put("lost its lease", "old")
+    await save(
+        plan,
+        client,
+        KeyChange(b"absent"),
+        KeyChange(b"deleted", b"old"),
+        KeyChange(b"repaired", b"old"),
+        KeyChange(b"deleted twice", b"old"),
+        KeyChange(b"released lock", b"", lease.id),
+        KeyChange(b"lost its lease", b"old", lease.id),
+        KeyChange(b"expired lock", b"", ENDED_LEASE),
+        await mistaken_put(client, b"held lock", None, lease.id),
+        await mistaken_put(client, b"got a lease", b"wrong", lease.id),
+        await mistaken_put(client, b"created twice", None),
+        await mistaken_put(client, b"created", None),
+        await mistaken_put(client, b"replaced", b"old"),
+    )
+    for key in ("repaired", "deleted twice", "created twice"):
+        await client.put(key, "old")
+    await client.delete("deleted twice")
+    by_default = {
+        "absent": "same",
+        "deleted": "put",
+        "repaired": "same",
+        "deleted twice": "changed",
+        "released lock": "leased",
+        "lost its lease": "leased",
+        "expired lock": "lease_ended",
+        "held lock": "leased",
+        "got a lease": "leased",
+        "created twice": "changed",
+        "created": "delete",
+        "replaced": "put",
+    }
+
+    await compare(plan, client)
+    assert states(plan) == by_default
+    assert [row.key for row in plan.rows(*State) if row.reason] == [b"created twice"]
+
+    await compare(plan, client, overwrite=True)
+    assert states(plan) == by_default | {"deleted twice": "overwrite", "created twice": "overwrite"}
+
+    await compare(plan, client, without_lease=True)
+    assert states(plan) == by_default | {"expired lock": "put"}
+
+    await compare(plan, client, include_leased=True)
+    assert states(plan) == by_default | {
+        "released lock": "put",
+        "lost its lease": "changed",
+        "held lock": "delete",
+        "got a lease": "put",
+    }
+
+
+async def test_the_preview_knows_the_append_only_rule(plan: Plan, client: Client) -> None:
+    lease = await client.lease_grant(600)
+    await save(
+        plan,
+        client,
+        await mistaken_put(client, b"log/created", None),
+        KeyChange(b"log/leased", b"old", lease.id),
+        KeyChange(b"log/missing", b"old"),
+    )
+    await compare(plan, client, include_leased=True)
+    assert states(plan) == {"log/created": "refused", "log/leased": "refused", "log/missing": "put"}
+
+
+async def test_the_preview_knows_the_clients_rights(plan: Plan, tmp_path: Path) -> None:
+    async with connected_cluster(tmp_path) as (client, cluster):
+        await cluster.set_client("client-0", rights=ClientRights(read=("",), write=("own",)))
+        await save(plan, client, KeyChange(b"own", b"old"), KeyChange(b"foreign", b"old"))
+        await compare(plan, client)
+    assert states(plan) == {"own": "put", "foreign": "refused"}
+
+
+async def test_a_key_that_fails_does_not_stop_its_batch(plan: Plan, client: Client) -> None:
+    lease = await client.lease_grant(600)
+    await save(
+        plan,
+        client,
+        KeyChange(b"first", b"old"),
+        KeyChange(b"lock", b"old", lease.id),
+        await mistaken_put(client, b"removed", b"old"),
+        await mistaken_put(client, b"second", b"old"),
+    )
+    undo = await compare(plan, client, include_leased=True)
+    await client.lease_revoke(lease.id)
+    newest = await client.delete("removed")
+
+    await undo.write(client)
+    outcomes = {"first": "undone", "lock": "refused", "removed": "changed", "second": "undone"}
+    assert states(plan) == outcomes
+    assert undo.written == Revisions(newest.revision + 1, newest.revision + 2)
+
+    # Even without the history, the next run knows that this deletion is not the mistake.
+    await client.delete("first")
+    newest = await client.put("elsewhere", "")
+    await client.compact(newest.revision)
+    await compare(plan, client, without_lease=True)
+    assert states(plan) == outcomes | {"first": "changed", "lock": "put", "second": "same"}
+
+
+async def test_deletions_come_first_even_if_the_puts_find_no_room(
+    plan: Plan, client: Client
+) -> None:
+    await save(plan, client, KeyChange(b"a", b"old"), await mistaken_put(client, b"b", None))
+    undo = await compare(plan, client)
+    await client.execute(AlarmRequest("ACTIVATE", "NOSPACE"))
+    with pytest.raises(UndoError, match="no room"):
+        await undo.write(client)
+    assert states(plan) == {"a": "put", "b": "delete"}
+    with pytest.raises(UndoError, match="no room"):
+        await undo.write(client, deletes_first=True)
+    assert states(plan) == {"a": "put", "b": "undone"}
+
+
+async def test_a_write_without_a_condition_needs_overwrite(plan: Plan, client: Client) -> None:
+    key = b"k" * MAX_KEY_BYTES
+    value = bytes(MAX_ENVELOPE_BYTES - 2 * len(key))  # a transaction names the key three times
+    await save(plan, client, KeyChange(key, value))
+    for overwrite, state in ((False, State.REFUSED), (True, State.UNDONE)):
+        undo = await compare(plan, client, overwrite=overwrite)
+        await undo.write(client)
+        assert plan.count(state) == 1
+    assert (await client.get(key)).value == value
