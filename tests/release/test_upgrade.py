@@ -32,7 +32,6 @@ from tools.commands import ROOT, run
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
-PREVIOUS_VERSION, PREVIOUS = max(FROZEN.items())
 NEW_VERSION = CLUSTER_VERSION + 1
 FOLDERS = ("cli", "client", "gateway", "operator", "replica", "runtime")
 WORKING_TREE = ":".join(str(ROOT / name) for name in FOLDERS)
@@ -100,8 +99,7 @@ def name_version(folder: Path, version: str) -> None:
 
 def checked_out(commit: str, folder: Path) -> str:
     """The PYTHONPATH of a commit, which calls itself version 0.0.1."""
-    run("git", "archive", f"--output={folder}/source.tar", commit, *FOLDERS)
-    run("tar", "-C", folder, "-xf", folder / "source.tar")
+    check_out(commit, folder, *FOLDERS)
     name_version(folder / FOLDERS[0], "0.0.1")
     return ":".join(str(folder / name) for name in FOLDERS)
 
@@ -114,7 +112,7 @@ def cluster(tmp_path: Path) -> Iterator[Local]:
 
 @pytest.fixture(scope="module")
 def previous(tmp_path_factory: pytest.TempPathFactory) -> str:
-    return checked_out(PREVIOUS, tmp_path_factory.mktemp("previous"))
+    return checked_out(previous_release().commit, tmp_path_factory.mktemp("previous"))
 
 
 @pytest.fixture(scope="module")
@@ -215,7 +213,9 @@ def upgrade_under_load(parts: Sequence[Local], previous: str, updates: dict[int,
     members = old.names()
     long_trial = with_long_trial(old.root.with_name("long-trial"))
     assert python_paths(old) == {previous}
-    wait_for_version(parts, PREVIOUS_VERSION)  # sites start with the oldest version
+    wait_for_version(
+        parts, previous_release().cluster_version
+    )  # sites start with the oldest version
 
     with writing(exported, "old", previous) as before, writing(old.root, "new", newest) as after:
         installed = previous
@@ -374,4 +374,4 @@ def test_sites_of_different_releases_found_and_join_a_cluster(
             site.settle()
             assert site.ok("get", "shared/colour") == "shared/colour\nblue\n"
             site.ok("put", f"{site.name}/colour", "green")
-        assert max(cluster_versions(sites.all)) <= PREVIOUS_VERSION
+        assert max(cluster_versions(sites.all)) <= previous_release().cluster_version

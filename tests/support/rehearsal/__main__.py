@@ -15,9 +15,9 @@ from support.kube import product
 from support.rehearsal.customer import Customer
 from support.rehearsal.judge import judge
 from support.rehearsal.plot import Plot
-from support.rehearsal.provider import Provider
+from support.rehearsal.provider import IMAGE, PREVIOUS_IMAGE, Provider
 from support.rehearsal.recorder import Recorder
-from support.rehearsal.steps import RESTORE, STEPS
+from support.rehearsal.steps import STEPS, UPGRADE
 from support.rehearsal.timeline import SERVICES, Period, Timeline
 from support.sandbox.host import packages
 
@@ -39,15 +39,15 @@ def rehearse(customer: Customer, chosen: Collection[str]) -> None:
             for name in chosen or STEPS:
                 if not chosen:
                     _roll_out_until(customer, began_s + 60 * STEPS[name].minute)
-                if name != RESTORE:
+                if STEPS[name].is_under_load:
                     with recorder.period(name):
                         STEPS[name].run(customer, hold_s)
         recorder.read_back()
-        # The callers have stopped, because a restore loses the writes after its backup.
-        if RESTORE in (chosen or STEPS):
-            with recorder.period(RESTORE):
-                STEPS[RESTORE].run(customer, hold_s)
-            recorder.read_back()
+        for name in chosen or STEPS:
+            if not STEPS[name].is_under_load:
+                with recorder.period(name):
+                    STEPS[name].run(customer, hold_s)
+                recorder.read_back()
 
 
 def _roll_out_until(customer: Customer, until_s: float) -> None:
@@ -70,7 +70,7 @@ def run(chosen: Collection[str]) -> None:
         os.environ["PATH"] = f"{sandbox.programs}:{os.environ['PATH']}"  # helm renders the operator
         with recorder.errors_of("rehearsal"):
             customer = Customer(provider, recorder)
-            customer.install()
+            customer.install(PREVIOUS_IMAGE if UPGRADE in (chosen or STEPS) else IMAGE)
             rehearse(customer, chosen)
         with recorder.errors_of("saving the logs"):
             sandbox.logs_on_failure(FOLDER / "logs")

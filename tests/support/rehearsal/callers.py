@@ -15,6 +15,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from http.client import HTTPException
 from typing import Any, Final
 from urllib.error import HTTPError
@@ -24,11 +25,13 @@ import msgspec
 
 import dwcp
 from dwcp import errors
+from support.rehearsal.fleet import Fleet, stored_reports
 from support.rehearsal.timeline import SERVICES, Event, Kind
 
+CLIENT_DIR: Final = "/etc/dwcp"
 TIMEOUT_S: Final = 10
 RETRY_S: Final = 0.25
-CALLERS: Final = (("keys", 0.4), ("vault", 0.6), ("shop", 1.5), ("shop", 1.3))
+CALLERS: Final = (("keys", 0.4), ("vault", 0.6), ("shop", 1.5), ("shop", 1.3), ("fleet", 0.8))
 """Each caller's service, and its pause in seconds. Two compete for the shop's lock."""
 
 
@@ -44,19 +47,21 @@ def call(method: str, url: str, body: object = None) -> Any:
         return json.loads(answer.read() or "null")
 
 
-def write_once(client: dwcp.SyncClient, service: str, name: str) -> str:
+def write_once(client: dwcp.SyncClient, fleet: Fleet, service: str, name: str) -> str:
     """Return the value that the service has acknowledged."""
     value = name[::-1]
     if service == "shop":
         return str(call("PUT", f"http://shop:8000/orders/{name}")["invoice"])
     if service == "vault":
         call("PUT", f"http://vault:8200/v1/kv/{name}", {"value": value})
+    elif service == "fleet":
+        fleet.report(name, value)
     else:
         client.put(f"written/{name}", value)
     return value
 
 
-def write(client: dwcp.SyncClient) -> None:
+def write(client: dwcp.SyncClient, fleet: Fleet) -> None:
     stop = threading.Event()
 
     def caller(service: str, pause_s: float) -> None:
@@ -64,7 +69,8 @@ def write(client: dwcp.SyncClient) -> None:
         wait_s = 0.0
         while not stop.wait(wait_s):
             try:
-                emit("acknowledged", service, f"{name}={write_once(client, service, name)}")
+                value = write_once(client, fleet, service, name)
+                emit("acknowledged", service, f"{name}={value}")
                 name = secrets.token_hex(8)
                 wait_s = pause_s
             except (OSError, HTTPException, errors.DWCPError) as error:
@@ -75,11 +81,11 @@ def write(client: dwcp.SyncClient) -> None:
                 wait_s = RETRY_S
 
     with ThreadPoolExecutor(len(CALLERS)) as pool:
-        running = [pool.submit(caller, *one) for one in CALLERS]
+        running = [pool.submit(caller, service, pause_s) for service, pause_s in CALLERS]
         sys.stdin.read()
         stop.set()
-    for one in running:
-        one.result()
+    for future in running:
+        future.result()
 
 
 def read_secret(name: str) -> str | None:
@@ -108,6 +114,13 @@ def losses(client: dwcp.SyncClient, service: str, written: Mapping[str, str]) ->
         with ThreadPoolExecutor(8) as pool:
             found = dict(zip(written, pool.map(read_secret, written), strict=True))
         yield from differences(written, found)
+    elif service == "fleet":
+        all_reports = {}
+        for reports, count in stored_reports(client):
+            all_reports.update(reports)
+            if count != len(reports):
+                yield f"a device has {len(reports)} reports, but has counted {count}"
+        yield from differences(written, all_reports)
     else:
         invoices = stored("invoices/", lambda value: json.loads(value)["invoice"])
         yield from differences(written, invoices)
@@ -117,21 +130,27 @@ def losses(client: dwcp.SyncClient, service: str, written: Mapping[str, str]) ->
         document = client.doc("sales")
         document.synced()
         sales = {order: sale["invoice"] for order, sale in document.view().items()}
-        yield from (f"in the document: {one}" for one in differences(written, sales))
+        yield from (f"in the document: {loss}" for loss in differences(written, sales))
 
 
-def check(client: dwcp.SyncClient) -> None:
+def check(client: dwcp.SyncClient, fleet: Fleet) -> None:
     events = msgspec.json.Decoder(Event).decode_lines(sys.stdin.buffer.read())
     for service in SERVICES:
         written = dict(event.text.split("=") for event in events if event.subject == service)
-        write_once(client, service, secrets.token_hex(8))  # a restored service must also work
+        write_once(
+            client, fleet, service, secrets.token_hex(8)
+        )  # a restored service must also work
         for loss in losses(client, service, written):
             emit("lost", service, loss)
         emit("checked", service, str(len(written)))
 
 
 if __name__ == "__main__":
-    with dwcp.SyncClient.from_directory("/etc/dwcp") as connected:
-        {"write": write, "check": check}[sys.argv[1]](connected)
+    command = {"write": write, "check": check}[sys.argv[1]]
+    with (
+        dwcp.SyncClient.from_directory(CLIENT_DIR) as connected,
+        closing(Fleet(CLIENT_DIR)) as devices,
+    ):
+        command(connected, devices)
         for member, why in connected.liars.items():
             emit("accused", member, why)

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import json
+import tempfile
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, Final
 
+from support.kube.plugin import User
+from support.kube.product import Cluster
 from support.rehearsal import manifests
 from support.rehearsal.manifests import ARCHIVE, AUDITOR, NAME, Object
-from support.rehearsal.provider import IMAGE, Provider
+from support.rehearsal.provider import Provider
 from support.rehearsal.recorder import Recorder
 from support.sandbox.shell import CommandError, wait_until
 
@@ -68,7 +72,7 @@ class Customer:
             self.wait_for_rollout(name)
 
     def install_operator(self, image: str) -> None:
-        self.apply(*manifests.operator(image))
+        self.apply(*manifests.operator(self.provider.operator_file(image)))
         self.wait_for_rollout("dwcp-operator", "--namespace=dwcp-system")
 
     def start_shell(self, client: str) -> None:
@@ -95,6 +99,25 @@ class Customer:
         """Run a command in the Pod that `start_shell` has started for this client."""
         return self.kubectl("exec", client, "--", "dwcp", *words, "--data=/etc/dwcp")
 
+    def plugin(self, line: str) -> str:
+        """Run `kubectl dwcp LINE` on the customer's own machine."""
+        self.recorder.add("note", "kubectl", f"dwcp {line}")
+        sandbox = self.provider.sandbox
+        with tempfile.TemporaryDirectory() as home:
+            user = User(Cluster(sandbox, "default", NAME), sandbox.kubeconfig, Path(home))
+            return user.run(line, timeout_s=WAIT_S)
+
+    def stop_applications(self) -> None:
+        self.kubectl("scale", "deployment", "shop", "vault", "--replicas=0")
+        self.kubectl("delete", "pods", "--selector=app")
+        self.kubectl("delete", "pods", "checker", AUDITOR)
+
+    def start_applications(self) -> None:
+        self.kubectl("scale", "deployment", "shop", "vault", "--replicas=2")
+        self.start_shell("checker")
+        self.wait_for_applications()
+        self.start_shell(AUDITOR)
+
     def wait_for_backup(self, name: str) -> Object:
         self.kubectl("wait", f"dwcpbackup/{name}", "--for=condition=Complete", TIMEOUT)
         return self.get(f"dwcpbackup/{name}")["status"]["last"]
@@ -104,11 +127,12 @@ class Customer:
             {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "stringData": data}
         )
 
-    def install(self) -> None:
-        self.install_operator(IMAGE)
+    def install(self, image: str) -> None:
+        """Install everything. `image` is for the operator, the cluster and the shop."""
+        self.install_operator(image)
         self.apply_cluster()
         programs = self.provider.programs
-        self.apply(*manifests.vault(programs), *manifests.shop(programs, "shop"))
+        self.apply(*manifests.vault(programs), *manifests.shop(programs, "shop", image))
         init = "/app/vault operator init -key-shares=1 -key-threshold=1 -format=json"
         keys = json.loads(self._once_vault_answers("deployment/vault", init))
         self._secret("unseal", {"key": keys["unseal_keys_hex"][0], "token": keys["root_token"]})

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from itertools import groupby
+from operator import itemgetter
 from typing import Final
 
 from support.rehearsal.timeline import OVERLOAD, SERVICES, Event, Period, Timeline
@@ -88,5 +89,8 @@ def _wrong_status(timeline: Timeline) -> Iterator[str]:
 
 def _joined(periods: Iterable[tuple[bool, Period]]) -> list[tuple[bool, Period]]:
     """Join neighbors that have the same value."""
-    runs = ((value, [p for _, p in run]) for value, run in groupby(periods, lambda one: one[0]))
-    return [(value, Period(run[0].start_s, run[-1].end_s)) for value, run in runs]
+    joined = []
+    for value, neighbors in groupby(periods, key=itemgetter(0)):
+        run = [period for _, period in neighbors]
+        joined.append((value, Period(run[0].start_s, run[-1].end_s)))
+    return joined

@@ -10,8 +10,6 @@ import yaml
 
 from support.pages import BLOCK, DOCS
 from support.rehearsal.provider import HOME, IMAGE, POOL, PREFERRED
-from tools.manifest import manifest
-from tools.release import project_version
 
 Object = dict[str, Any]
 
@@ -48,11 +46,10 @@ exec /app/vault server -config /tmp/vault.json
 """
 
 
-def operator(image: str) -> list[Object]:
-    """The file of a release, with another image."""
-    text = manifest("IMAGE").replace(f"IMAGE:{project_version()}", image)
-    objects = list(yaml.safe_load_all(text))
-    (deployment,) = (one for one in objects if one["kind"] == "Deployment")
+def operator(release_file: str) -> list[Object]:
+    """The objects in the file of a release, with the operator on the node that never fails."""
+    objects = list(yaml.safe_load_all(release_file))
+    (deployment,) = (item for item in objects if item["kind"] == "Deployment")
     pod = deployment["spec"]["template"]["spec"]
     pod["nodeSelector"] = HOME
     pod["containers"][0]["resources"] = PREFERRED
@@ -91,12 +88,12 @@ def backup(name: str, key: str, **schedule: object) -> list[Object]:
     ]
 
 
-def _pod(programs: Path, secret: str, *command: str) -> Object:
+def _pod(programs: Path, secret: str, *command: str, image: str = IMAGE) -> Object:
     token = {"name": "unseal", "key": "token", "optional": True}
     mounts = {"app": "/app", "dwcp": "/etc/dwcp", "unseal": "/unseal"}
     container = {
         "name": "app",
-        "image": IMAGE,
+        "image": image,
         "command": command,
         "env": [
             {"name": "PYTHONPATH", "value": "/app"},
@@ -150,9 +147,10 @@ def _service(name: str, pod: Object, port: int, ready: str) -> list[Object]:
     ]
 
 
-def shop(programs: Path, client: str) -> list[Object]:
+def shop(programs: Path, client: str, image: str) -> list[Object]:
     command = "python -m gunicorn --preload --workers 2 --bind :8000 support.rehearsal.shop_app:app"
-    return _service("shop", _pod(programs, f"client-{client}", *command.split()), 8000, "/ready")
+    pod = _pod(programs, f"client-{client}", *command.split(), image=image)
+    return _service("shop", pod, 8000, "/ready")
 
 
 def vault(programs: Path) -> list[Object]:

@@ -10,15 +10,19 @@ from support.rehearsal.judge import PAUSE_S_MAX
 from support.rehearsal.timeline import SERVICES, Period, Timeline
 
 WIDTH = 960
-HEIGHT = 490
+HEIGHT = 580
 LEFT = 130
 RIGHT = 930
 TOP = 60
-BOTTOM = 446
+BOTTOM = 536
 PANEL = 90
 ROW = 22
-BLUE, GREEN, AMBER, RED, GRAY = "#0969da", "#8fd19e", "#f2cc60", "#cf222e", "#d0d7de"
-LABELS: Final = {"keys": "Python client", "shop": "Shop", "vault": "Vault"}
+BLUE = "#0969da"
+GREEN = "#8fd19e"
+AMBER = "#f2cc60"
+RED = "#cf222e"
+GRAY = "#d0d7de"
+LABELS: Final = {"keys": "Python client", "shop": "Shop", "vault": "Vault", "fleet": "Fleet"}
 FIELDS: Final = {"Available": "Available", "ready": "Members ready", "mode": "Mode"}
 COLORS: Final = {"True": GREEN, "False": RED, "6/6": GREEN, "Datacenter": "#b6e3ff", "": GRAY}
 
@@ -82,7 +86,8 @@ class Plot:
     def _status(self, y: int) -> Iterator[str]:
         for field, label in FIELDS.items():
             yield _text(10, y + 12, label)
-            for value in (one.within(self._whole) for one in self._timeline.values(field)):
+            for period in self._timeline.values(field):
+                value = period.within(self._whole)
                 if value.length_s > 0:
                     yield self._box(value, y, 16, COLORS.get(value.name, AMBER))
                 if self._x(value.end_s) - self._x(value.start_s) > 7 * len(value.name):

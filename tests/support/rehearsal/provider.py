@@ -7,7 +7,10 @@ fails. Otherwise the rehearsal would measure how long Vault and Kubernetes take 
 from __future__ import annotations
 
 import json
+import re
 import shutil
+import subprocess
+import sys
 import zipfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -19,11 +22,13 @@ from support.gateway.vault import VAULT
 from support.kube import product
 from support.kube.pool import Pool
 from support.peers.packages import conda_with
+from support.previous_release import check_out, previous_release
 from support.sandbox import bring_up, wheels
 from support.sandbox.cluster import Sandbox
 from support.sandbox.components.node import ctr, pods_group
 from support.sandbox.host import cgroups
 from support.sandbox.host.delay import delayed_matching
+from support.sandbox.images import Images
 from support.sandbox.layout import IPV4, Node
 from support.sandbox.shell import run
 
@@ -38,9 +43,8 @@ POOL: Final = {"pool": "dwcp"}
 OLD_NODES: Final = ("node-2", "node-3", "node-4")
 NEW_NODES: Final = ("node-5", "node-6", "node-7")
 POD_USER: Final = "65532"
-IMAGE: Final = "localhost/dwcp:installed"
-NEXT_IMAGE: Final = "localhost/dwcp:next"
-"""The same code under another name. tests/release/test_upgrade.py mixes two versions."""
+IMAGE: Final = "localhost/dwcp:current"
+PREVIOUS_IMAGE: Final = "localhost/dwcp:previous"
 SHOP_LOCK: Final = product.ROOT / "tests/support/peers/environments/shop.txt"
 SHOP_LIBRARIES: Final = (
     "blinker",
@@ -59,18 +63,21 @@ class Provider:
         self.sandbox = Sandbox()
         self.programs = self.sandbox.layout.state / "applications"
         """Pods mount this folder. That saves importing an image with Vault, which has 400 MB."""
+        self.previous = previous_release()
+        self._previous_source = self.sandbox.cache / "sources" / self.previous.commit
 
     def up(self) -> None:
         """Start a new sandbox. The second pool gets its images now, while nothing is measured."""
         sandbox = self.sandbox
         tag, archive = product.build(sandbox)
+        archives = [archive, self._build_previous_image()]
         product.down(sandbox)
-        bring_up.up(sandbox, 1 + len(OLD_NODES) + len(NEW_NODES), volumes=0, archives=[archive])
+        bring_up.up(sandbox, 1 + len(OLD_NODES) + len(NEW_NODES), volumes=0, archives=archives)
         cgroups.set_weight(sandbox.layout.name, PODS_WEIGHT)
         cgroups.set_weight(bring_up.control_group(sandbox), CONTROL_PLANE_WEIGHT)
         for node in sandbox.nodes:
             cgroups.set_weight(pods_group(sandbox.layout, node), PODS_WEIGHT)
-            ctr(node, "images", "tag", tag, IMAGE, NEXT_IMAGE)
+            ctr(node, "images", "tag", tag, IMAGE)
         dns = ("deployment/coredns", "--namespace=kube-system")
         pod = {"nodeSelector": HOME, "containers": [{"name": "coredns", "resources": PREFERRED}]}
         at_home = {"spec": {"replicas": 1, "template": {"spec": pod}}}
@@ -81,6 +88,22 @@ class Provider:
         for name in OLD_NODES:
             self.add_node(name)
         self._copy_programs()
+
+    def _build_previous_image(self) -> Path:
+        source = self._previous_source
+        source.mkdir(parents=True, exist_ok=True)
+        check_out(self.previous.commit, source)
+        dockerfile = source / "Dockerfile"
+        locks = sorted(source.glob("tools/requirements*.txt"))
+        used_locks = [lock for lock in locks if lock.name in dockerfile.read_text()]
+        return Images(self.sandbox.cache).build(PREVIOUS_IMAGE, dockerfile, source, used_locks, {})
+
+    def operator_file(self, image: str) -> str:
+        """The file that installs the operator, as the release of this image generates it."""
+        source = self._previous_source if image == PREVIOUS_IMAGE else product.ROOT
+        program = "from tools.manifest import manifest; print(manifest('REPOSITORY'))"
+        text = subprocess.check_output([sys.executable, "-c", program], cwd=source, text=True)
+        return re.sub(r"REPOSITORY:[\w.]+", image, text)
 
     def _copy_programs(self) -> None:
         for source, target in (
@@ -107,7 +130,7 @@ class Provider:
         pool.remove(name)
 
     def _nodes(self) -> list[Node]:
-        names = {one["metadata"]["name"] for one in self.sandbox.get("nodes")["items"]}
+        names = {node["metadata"]["name"] for node in self.sandbox.get("nodes")["items"]}
         return [node for node in self.sandbox.nodes if node.name in names]
 
     def _run(self, command: str) -> None:

@@ -195,7 +195,7 @@ class Recorder:
     def take_status(self, line: str) -> None:
         change = json.loads(line)
         status = {} if change["type"] == "DELETED" else change["object"].get("status", {})
-        conditions = {one["type"]: one for one in status.get("conditions", ())}
+        conditions = {condition["type"]: condition for condition in status.get("conditions", ())}
         fields = {
             f: str(status.get(f, "")) for f in ("ready", "mode", "leader", "epoch", "summary")
         }

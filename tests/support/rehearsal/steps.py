@@ -12,14 +12,15 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final, NamedTuple
 
+from dwcp.wire.constants import CLUSTER_VERSION
 from support.rehearsal import manifests
 from support.rehearsal.customer import CLUSTER, TIMEOUT, Customer
 from support.rehearsal.manifests import ARCHIVE, AUDITOR, NAME, Object
-from support.rehearsal.provider import HOME_ZONE, NEW_NODES, NEXT_IMAGE, OLD_NODES
+from support.rehearsal.provider import HOME_ZONE, IMAGE, NEW_NODES, OLD_NODES
 from support.rehearsal.recorder import SERVERS
 from support.rehearsal.timeline import OVERLOAD
 
-RESTORE: Final = "restore"
+UPGRADE: Final = "upgrade"
 WRITTEN: Final = "written/"
 """The prefix of the keys that the Python client writes (callers.py)."""
 IN_ARCHIVE: Final = (f"/archive/{ARCHIVE}.audit", "--key-file=/archive-key/backup.key")
@@ -32,14 +33,21 @@ def roll_out(customer: Customer, hold_s: float) -> None:
 
 
 def upgrade(customer: Customer, hold_s: float) -> None:
-    customer.install_operator(NEXT_IMAGE)
-    customer.spec["image"] = NEXT_IMAGE
+    """The shop keeps the previous release's client until the keys are rotated."""
+    assert customer.status()["clusterVersion"] == customer.provider.previous.cluster_version
+    customer.install_operator(IMAGE)
+    customer.spec["image"] = IMAGE
     customer.apply_cluster()
     pods = customer.get("pods", SERVERS)["items"]
     staying = [pod for pod in pods if "deletionTimestamp" not in pod["metadata"]]
     images = {pod["spec"]["containers"][0]["image"] for pod in staying}
-    assert images == {NEXT_IMAGE}, f"Ready with the images {images}"
+    assert images == {IMAGE}, f"Ready with the images {images}"
     customer.roll_out("vault")
+
+    def is_raised() -> bool:
+        return customer.status().get("clusterVersion") == CLUSTER_VERSION
+
+    customer.until("the new cluster version", is_raised)
 
 
 def _members_and_claims(customer: Customer) -> set[str]:
@@ -102,7 +110,7 @@ def _wait_for_archive(customer: Customer) -> None:
 
 
 def _check_archive(customer: Customer) -> None:
-    """The archive must name the author of each key, despite the overload and the restore."""
+    """The archive must name the author of each key, despite the overload and a new genesis."""
     _wait_for_archive(customer)
     verdict = customer.dwcp(AUDITOR, "archive", "verify", *IN_ARCHIVE)
     customer.recorder.add("note", "archive", verdict)
@@ -210,7 +218,7 @@ def _rotate_clients(customer: Customer) -> None:
         counts = gateways["status"]
         assert counts.get("updatedReplicas") == counts["replicas"], "Ready with old gateways"
     with customer.recorder.rollout("shop"):
-        customer.apply(*manifests.shop(customer.provider.programs, "shop-2"))
+        customer.apply(*manifests.shop(customer.provider.programs, "shop-2", IMAGE))
         customer.wait_for_rollout("shop")
     spec["clients"] = [client for client in spec["clients"] if client["name"] not in busy]
     customer.apply_cluster()
@@ -235,6 +243,28 @@ def _replace_file(customer: Customer, secret: str, file: str, *command: str) -> 
     customer.until(f"a new {file} in {secret}", lambda: content() != old)
 
 
+def recover(customer: Customer, hold_s: float) -> None:
+    """Lose three of the six volumes. Each acknowledged write was on four, so all must survive."""
+    customer.wait_ready()
+    old = customer.status()
+    members = [member["name"] for member in old["members"][:3]]
+    claims = [f"{member}-{old['clusterId'][:8]}" for member in members]
+    _annotate(customer, "dwcp.dev/paused=true")  # or they would be replaced while they still vote
+    customer.kubectl("delete", "pvc", *claims, "--wait=false")
+    customer.kubectl("delete", "pod", *members)
+    _annotate(customer, "dwcp.dev/paused-")
+
+    def is_advised() -> bool:
+        return "kubectl dwcp recover" in json.dumps(customer.status()["conditions"])
+
+    customer.until("the advice to recover", is_advised)
+    customer.recorder.add("note", "recover", customer.plugin(f"recover {NAME} --yes"))
+    assert customer.status()["genesisHash"] != old["genesisHash"], "the old cluster still runs"
+    customer.kubectl("delete", "pvc,secret", f"--selector=dwcp.dev/cluster-id={old['clusterId']}")
+    customer.stop_applications()
+    customer.start_applications()
+
+
 def restore(customer: Customer, hold_s: float) -> None:
     """Take a last backup, delete the cluster with its volumes and keys, and restore it."""
     store = customer.backups
@@ -244,9 +274,8 @@ def restore(customer: Customer, hold_s: float) -> None:
     customer.kubectl("delete", "dwcpbackup", store)
     customer.apply(*manifests.backup("last", store))
     file = customer.wait_for_backup("last")["file"]
-    customer.kubectl("scale", "deployment", "shop", "vault", "--replicas=0")
-    customer.kubectl("delete", "pods", "--selector=app")
-    customer.kubectl("delete", "pod/checker", f"pod/{AUDITOR}", CLUSTER)
+    customer.stop_applications()
+    customer.kubectl("delete", CLUSTER)
     customer.kubectl(
         "delete", "pvc,secret,configmap", f"--selector=dwcp.dev/cluster-id={old['clusterId']}"
     )
@@ -259,10 +288,7 @@ def restore(customer: Customer, hold_s: float) -> None:
     customer.spec["bootstrap"] = {"backup": backup}
     customer.apply_cluster()
     assert customer.status()["genesisHash"] != old["genesisHash"], "the old cluster was adopted"
-    customer.kubectl("scale", "deployment", "shop", "vault", "--replicas=2")
-    customer.start_shell("checker")
-    customer.wait_for_applications()
-    customer.start_shell(AUDITOR)
+    customer.start_applications()
     _check_archive(customer)
 
 
@@ -271,16 +297,19 @@ class Step(NamedTuple):
 
     minute: int
     run: Callable[[Customer, float], None]
+    is_under_load: bool = True
+    """False if the step stops the cluster, and the applications must restart afterwards."""
 
 
 STEPS: Final = {
     "roll-out": Step(2, roll_out),
-    "upgrade": Step(8, upgrade),
+    UPGRADE: Step(8, upgrade),
     "replace-nodes": Step(16, replace_nodes),
     "undo": Step(24, undo),
     "lose-zone": Step(28, lose_zone),
     "slow-link": Step(36, slow_link),
     OVERLOAD: Step(43, overload),
     "rotate-keys": Step(50, rotate_keys),
-    RESTORE: Step(60, restore),
+    "recover": Step(60, recover, is_under_load=False),
+    "restore": Step(60, restore, is_under_load=False),
 }

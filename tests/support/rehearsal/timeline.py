@@ -9,8 +9,8 @@ from typing import Final, Literal, NamedTuple
 
 import msgspec
 
-SERVICES: Final = ("keys", "shop", "vault")
-"""What the callers use: the Python client, the example shop, and Vault."""
+SERVICES: Final = ("keys", "shop", "vault", "fleet")
+"""What the callers use: the Python client, the example shop, Vault, and devices with documents."""
 LOAD: Final = "load"
 """The period in which the callers run. The other periods are steps."""
 OVERLOAD: Final = "overload"
