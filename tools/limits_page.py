@@ -381,7 +381,8 @@ ROWS: Final = (
         "lists at a gateway",
         f"{_size(_GATEWAY.lists_bytes_max)} together, and "
         f"{_size(_GATEWAY.small_lists_reserve_bytes)} more for lists of up to "
-        f"{_size(_GATEWAY.small_list_bytes_max)}. With JSON, gzip, sorting or filters, one list "
+        f"{_size(_GATEWAY.small_list_bytes_max)}. One list that has a `limit` can grow to "
+        f"{_size(_GATEWAY.paged_list_bytes_max)}. With JSON, gzip, sorting or filters, one list "
         f"can have {_size(_GATEWAY.converted_list_bytes_max)}, and each key adds "
         f"{ranges.DECODED_KEY_BYTES} bytes",
         "`etcdctl get --prefix` in a large store",
