@@ -77,6 +77,11 @@ def _median(run: Run, field: str, **where: object) -> float:
     return median(values(run, field, **where))
 
 
+def _title(run: Run, case: str) -> str:
+    title, _ratio_max = run["cases"][case]
+    return title
+
+
 def _has_failed(run: Run, case: str) -> bool:
     return any(values(run, "failed", case=case))
 
@@ -84,7 +89,7 @@ def _has_failed(run: Run, case: str) -> bool:
 def _both(run: Run, case: str, field: str, form: str, factor: float = 1) -> str:
     """The medians of DWCP and etcd, or nothing if the case does not measure this field."""
     both = [_median(run, field, system=name, case=case) for name in (GATEWAY, ETCD)]
-    return " / ".join(format(one * factor, form) for one in both) if any(both) else ""
+    return " / ".join(format(value * factor, form) for value in both) if any(both) else ""
 
 
 def _ratio(run: Run, case: str) -> str:
@@ -101,8 +106,8 @@ def _summary(runs: Runs) -> Iterator[str]:
     yield from head(f"on one machine with {run['cores']} cores", "DWCP", ETCD, COMET)
     for words, case, field, form in (
         ("a single write", "lone", "p50_ms", "{:.1f} ms"),
-        (run["cases"]["puts"][0], "puts", "per_second", "{:,.0f}/s"),
-        (run["cases"]["pages"][0], "pages", "seconds", "{:.2f} s"),
+        (_title(run, "puts"), "puts", "per_second", "{:,.0f}/s"),
+        (_title(run, "pages"), "pages", "seconds", "{:.2f} s"),
     ):
         both = (_median(run, field, system=name, case=case) for name in (GATEWAY, ETCD))
         failed = " (calls failed)" if _has_failed(run, case) else ""
@@ -144,7 +149,8 @@ def _comet_pair(run: Run, clients: float, field: str, form: str) -> Iterator[str
 
 
 def _expect(run: Run) -> Iterator[str]:
-    ours, theirs = (_median(run, "p50_ms", system=name, case="lone") for name in (GATEWAY, ETCD))
+    ours = _median(run, "p50_ms", system=GATEWAY, case="lone")
+    theirs = _median(run, "p50_ms", system=ETCD, case="lone")
     yield f"- **A single write** takes {ours:.1f} ms. With etcd, it takes {theirs:.1f} ms."
     yield (
         f"- **Our goal in one data center** is {GOAL_PER_SECOND:,} operations a second, "
@@ -180,10 +186,13 @@ def _loads(run: Run) -> Iterator[str]:
     yield from head("load", "processor time", "ratio", "operations/s", "p99 latency, ms")
     for case, (words, _) in run["cases"].items():
         if case not in LARGE:
-            form, factor, unit = (".3f", 1, "cores") if case == "idle" else (",.0f", 1e6, "µs")
-            cost = f"{_both(run, case, 'cpu_s', form, factor)} {unit}"
-            speed = _both(run, case, "per_second", ",.0f"), _both(run, case, "p99_ms", ",.1f")
-            yield row(words, cost, _ratio(run, case), *speed)
+            if case == "idle":
+                cost = f"{_both(run, case, 'cpu_s', '.3f')} cores"
+            else:
+                cost = f"{_both(run, case, 'cpu_s', ',.0f', factor=1e6)} µs"
+            rate = _both(run, case, "per_second", ",.0f")
+            p99_ms = _both(run, case, "p99_ms", ",.1f")
+            yield row(words, cost, _ratio(run, case), rate, p99_ms)
 
 
 def _larger_values(run: Run) -> Iterator[str]:
@@ -196,10 +205,10 @@ def _large(run: Run) -> Iterator[str]:
     waits = "the caller waits, s", "another client's slowest write, s"
     yield from head("work", "processor time, s", "ratio", *waits)
     for case in LARGE:
-        cost, *waits_s = (
-            _both(run, case, one, ".2f") for one in ("cpu_s", "seconds", "slowest_write_s")
-        )
-        yield row(run["cases"][case][0], cost, _ratio(run, case), *waits_s)
+        cost = _both(run, case, "cpu_s", ".2f")
+        wait = _both(run, case, "seconds", ".2f")
+        slowest_write = _both(run, case, "slowest_write_s", ".2f")
+        yield row(_title(run, case), cost, _ratio(run, case), wait, slowest_write)
 
 
 def _cpu(runs: Runs) -> Iterator[str]:
@@ -210,7 +219,8 @@ def _cpu(runs: Runs) -> Iterator[str]:
         ("256 callers that share one client", "puts", 256),
     ):
         where = {"system": DATACENTER, "load": load, "clients": clients}
-        rate, cost = (_median(run, one, **where) for one in ("ops_per_second", "cpu_s_per_1000"))
+        rate = _median(run, "ops_per_second", **where)
+        cost = _median(run, "cpu_s_per_1000", **where)
         yield row(words, f"{round(rate * cost / REPLICAS, -1):.0f}m")
 
 

@@ -53,8 +53,11 @@ def python_build() -> str:
     """This Python's version, and the options of its build that matter most for speed."""
     flags = str([sysconfig.get_config_var(name) for name in ("CONFIG_ARGS", "PY_CORE_CFLAGS")])
     signs = {"PGO": ("--enable-optimizations", "-fprofile-use"), "LTO": ("--with-lto", "-flto")}
-    found = " and ".join(name for name, some in signs.items() if any(one in flags for one in some))
-    build = f"{platform.python_compiler().strip()}, {found or 'no PGO or LTO reported'}"
+    enabled = [
+        name for name, options in signs.items() if any(option in flags for option in options)
+    ]
+    optimizations = " and ".join(enabled) or "no PGO or LTO reported"
+    build = f"{platform.python_compiler().strip()}, {optimizations}"
     return f"{platform.python_version()} ({build})"
 
 
