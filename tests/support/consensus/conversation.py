@@ -12,7 +12,7 @@ tests and by the traces in tests/traces (command, `----`, what each replica did)
 
 Tests name a replica by its number here, which never changes. An engine numbers its peers by their
 position in the current epoch, so the two differ after a change of members. `known_to` and
-`place_of` translate between them.
+`peer_number_of` translate between them.
 """
 
 from __future__ import annotations
@@ -105,10 +105,15 @@ def manager_of(engine: Replica) -> EpochManager:
 
 
 @dataclass
-class ApplyQueue:
-    """The entries that an engine has released, and that its replica has not executed yet."""
+class Host:
+    """What an engine gets when it starts, and the entries that wait for its store."""
 
-    entries: deque[Entry] = field(default_factory=deque)
+    rng: Random
+    damage: str | None = None
+    """The reason for which the replica is mute from its next start on."""
+    supported_version: int = CLUSTER_VERSION
+    """The cluster version that it supports from its next start on."""
+    unexecuted: deque[Entry] = field(default_factory=deque)
     is_executing: bool = False
 
 
@@ -154,18 +159,13 @@ class Conversation:
         # What each replica has around its engine, by the replica's number.
         self.signers: list[HashSigner] = []
         self.keys: list[Keys] = []
-        self.rng: list[Random] = []
+        self.hosts: list[Host] = []
         self.wall_shift_ms: list[int] = []
         self.records: list[list[Record]] = []
         """Its disk."""
-        self.apply_queues: list[ApplyQueue] = []
         self.executed: list[list[tuple[int, bytes]]] = []
         """The index and the value of each put."""
         self.reads: list[list[ReadAnswer]] = []
-        self.damaged: dict[int, str] = {}
-        """The reason for which a replica is mute from its next start on."""
-        self.supported: dict[int, int] = {}
-        """The cluster version that a replica supports from its next start on."""
         self.named: dict[bytes, int] = {}
         """The replica that has, or once had, each public key."""
         for _ in range(n):
@@ -183,7 +183,7 @@ class Conversation:
     @property
     def n(self) -> int:
         """The number of replicas, including those that are not members."""
-        return len(self.apply_queues)
+        return len(self.hosts)
 
     def _add_host(self) -> int:
         """Create the key, the disk and the clock of one more replica. Return its number."""
@@ -193,10 +193,9 @@ class Conversation:
         self.named[signer.public_key] = me
         self.signers.append(signer)
         self.keys.append(Keys(signer))
-        self.rng.append(Random(f"talk {me}"))
+        self.hosts.append(Host(Random(f"talk {me}")))
         self.wall_shift_ms.append(0)
         self.records.append([])
-        self.apply_queues.append(ApplyQueue())
         self.executed.append([])
         self.reads.append([])
         return me
@@ -211,10 +210,10 @@ class Conversation:
             signer=self.signers[me],
             verifier=self.verifier,
             wal_records=self.records[me],
-            draw=self.rng[me].randrange,
-            mute=self.damaged.get(me),
+            draw=self.hosts[me].rng.randrange,
+            mute=self.hosts[me].damage,
             keys=self.keys[me],
-            supported=self.supported.get(me, CLUSTER_VERSION),
+            supported=self.hosts[me].supported_version,
         )
 
     def core(self, member: int) -> Core:
@@ -245,7 +244,7 @@ class Conversation:
 
     def receive(self, member: int, sender: int, message: PeerMessage) -> None:
         """Hand a message to a member, as if `sender` had sent it."""
-        peer_number = self.place_of(member, sender)
+        peer_number = self.peer_number_of(member, sender)
         if peer_number is not None:
             self.feed(member, FromPeer(peer_number, message))
 
@@ -256,7 +255,7 @@ class Conversation:
             return list(range(len(peers)))
         return [self.named[peer.identity] for peer in peers]
 
-    def place_of(self, member: int, other: int) -> int | None:
+    def peer_number_of(self, member: int, other: int) -> int | None:
         """The number by which `member` knows another replica."""
         if other >= len(self.signers):
             return other  # a learner that exists only in the test
@@ -427,15 +426,15 @@ class Conversation:
                 if target != me:
                     self.inbox.append((me, target, outbound.message))
 
-        queue = self.apply_queues[me]
-        queue.entries += ready.apply
-        if queue.is_executing:
+        host = self.hosts[me]
+        host.unexecuted += ready.apply
+        if host.is_executing:
             return  # keep the order: the running execution finishes first
-        queue.is_executing = True
-        while queue.entries:
-            applied = self.execute(me, queue.entries.popleft())
+        host.is_executing = True
+        while host.unexecuted:
+            applied = self.execute(me, host.unexecuted.popleft())
             self.feed(me, applied)
-        queue.is_executing = False
+        host.is_executing = False
         self.after(me, ready)
 
     def _targets(self, sender: int, peer_number: int) -> list[int]:

@@ -253,7 +253,7 @@ def tap(talk: Conversation, hear: Hear) -> None:
     receive = talk.receive
 
     def tapped(member: int, sender: int, message: PeerMessage) -> None:
-        peer_number = talk.place_of(member, sender)
+        peer_number = talk.peer_number_of(member, sender)
         if peer_number is not None:
             hear(talk.replicas[member], peer_number, message)
         receive(member, sender, message)
@@ -530,7 +530,7 @@ def a_tail_is_lost(hear: Hear) -> None:
     talk.submit(0, "a", "1")
     talk.deliver()
 
-    talk.damaged[3] = "damaged tail"
+    talk.hosts[3].damage = "damaged tail"
     talk.records[3].pop()
     talk.restart(3)
     talk.wait(2000)
@@ -570,7 +570,7 @@ def the_version_rises(hear: Hear) -> None:
     with limits.scaled():
         talk = cluster(hear, 2)
         for member in range(talk.n):
-            talk.supported[member] = CLUSTER_VERSION + 1
+            talk.hosts[member].supported_version = CLUSTER_VERSION + 1
             talk.restart(member)
         talk.wait(2000)
     assert {replica.record.version for replica in talk.replicas} == {CLUSTER_VERSION + 1}

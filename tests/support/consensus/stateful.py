@@ -55,7 +55,7 @@ class Stateful(Conversation):
             own=OwnState(
                 None if store.is_fetching_state else store.applied_index, store.storage.digest()
             ),
-            draw=self.rng[me].randrange,
+            draw=self.hosts[me].rng.randrange,
         )
         self.checkpoints[me].stable(replica.stable_index)
         return replica
@@ -104,7 +104,7 @@ class Stateful(Conversation):
         storage = self.stores[member].storage
         assert isinstance(storage, MemoryRecords)
         self.committed[member] = storage.committed
-        self.apply_queues[member].entries.clear()
+        self.hosts[member].unexecuted.clear()
 
     def newest_checkpoint(self, member: int) -> int:
         """The index of the newest state that a member can serve."""

@@ -479,7 +479,7 @@ def test_a_lost_switch_request_is_repeated() -> None:
     """The primary never gets the mute member's request, and the first relayed copies are lost."""
     talk = served()
     talk.crash(3)
-    talk.damaged[3] = "damaged tail"
+    talk.hosts[3].damage = "damaged tail"
     talk.restart(3)
     lost: set[tuple[int, int]] = set()
     for _ in range(80):

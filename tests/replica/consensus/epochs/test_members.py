@@ -107,7 +107,7 @@ def test_all_replicas_learn_when_the_new_members_hold_the_state() -> None:
 def restart_with_damaged_log(talk: Conversation, member: int) -> None:
     talk.crash(member)
     talk.records[member].pop()
-    talk.damaged[member] = "damaged tail"
+    talk.hosts[member].damage = "damaged tail"
     talk.restart(member)
 
 
@@ -147,7 +147,7 @@ def test_refreshes_on_request_wait_for_the_cooldown() -> None:
     talk = served(3)
     for _ in range(3):
         restart_with_damaged_log(talk, 2)
-        talk.damaged.clear()
+        talk.hosts[2].damage = None
         talk.wait(3000)
     cooldown_ms = Cooldown().failed(0).wait_ms()
     assert max(epochs(talk)) == 1, f"the next one comes after {cooldown_ms} ms"

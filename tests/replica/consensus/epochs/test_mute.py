@@ -20,7 +20,7 @@ def restart_mute(talk: Conversation, member: int) -> None:
         verifier=talk.verifier,
         wal_records=talk.records[member][:-1],
         mute="damaged tail",
-        draw=talk.rng[member].randrange,
+        draw=talk.hosts[member].rng.randrange,
     )
     talk.executed[member].clear()
     talk.feed(member, Tick(talk.now_ms, WALL_MS + talk.now_ms))

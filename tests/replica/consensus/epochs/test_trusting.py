@@ -103,7 +103,7 @@ def test_only_panics_of_a_majority_end_the_epoch() -> None:
 def test_a_mute_member_votes_again_in_a_new_epoch() -> None:
     talk = served(3)
     talk.crash(2)
-    talk.damaged[2] = "damaged tail"
+    talk.hosts[2].damage = "damaged tail"
     talk.restart(2)
     assert talk.replicas[2].status().mute
     talk.wait(6000)

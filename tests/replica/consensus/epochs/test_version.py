@@ -27,7 +27,7 @@ def short_times(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def update(talk: Conversation, members: Iterable[int], supported: int) -> None:
     for member in members:
-        talk.supported[member] = supported
+        talk.hosts[member].supported_version = supported
         talk.restart(member)
         talk.wait(1000)
 

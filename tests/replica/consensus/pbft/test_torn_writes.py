@@ -71,7 +71,7 @@ def test_a_mute_member_catches_up_in_a_view_that_started_twice() -> None:
         verifier=stage.verifier,
         wal_records=stage.records[0],
         mute="damaged tail",
-        draw=stage.rng[0].randrange,
+        draw=stage.hosts[0].rng.randrange,
     )
     stage.executed[0].clear()
     stage.feed(0, Tick(stage.now_ms, WALL_MS + stage.now_ms))
