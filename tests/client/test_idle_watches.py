@@ -110,7 +110,7 @@ async def test_a_waiting_pull_passes_a_compaction_that_cancels_a_new_pull(
     operations = [*[PutRequest(b"other")] * 5, CompactionRequest(6)]
     for sequence, operation in enumerate(operations, start=1):
         await pulls.serve_due()
-        driver.one(envelope(session, sequence, operation))
+        driver.apply_one(envelope(session, sequence, operation))
     pulls.enter(ALICE.public_key, msgspec.structs.replace(pull, prompt_at=1), answer)
     pulls.enter(ALICE.public_key, msgspec.structs.replace(pull, watch=2, resumes=True), answer)
     await pulls.serve_due()

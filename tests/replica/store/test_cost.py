@@ -95,8 +95,8 @@ def test_settings_count_towards_the_size_of_an_answer() -> None:
     driver = Driver()
     session = driver.open()
     large = b"x" * 1_000_000
-    driver.one(signed(session, 1, AccountsSetRequest(1, enabled=True, data=large)))
-    outcome = driver.one(signed(session, 2, *[AccountsGetRequest()] * 64))
+    driver.apply_one(signed(session, 1, AccountsSetRequest(1, enabled=True, data=large)))
+    outcome = driver.apply_one(signed(session, 2, *[AccountsGetRequest()] * 64))
     assert len(outcome.results) < ANSWER_BYTES
     assert results_of(outcome)[0].data == large
 
@@ -351,7 +351,7 @@ def test_a_client_that_has_used_up_its_share_of_an_entry_gets_only_cheap_operati
     driver = Driver(StoreLimits(entry_budget=1500))
     alice = driver.open()
     bob = driver.open(BOB)
-    driver.one(signed(alice, 1, *(PutRequest(b"%d" % number) for number in range(1000))))
+    driver.apply_one(signed(alice, 1, *(PutRequest(b"%d" % number) for number in range(1000))))
     scan = RangeRequest(*EVERYTHING, min_mod_revision=2**40)
     operations = (scan, scan, scan, DeleteRangeRequest(*EVERYTHING), PutRequest(b"k"))
     outcomes = driver.apply(
@@ -363,7 +363,7 @@ def test_a_client_that_has_used_up_its_share_of_an_entry_gets_only_cheap_operati
     )
     kinds = [type(results_of(outcome)[0]) for outcome in outcomes]
     assert kinds == [RangeResponse, RangeResponse, Deferred, Deferred, PutResponse, RangeResponse]
-    assert results_of(driver.one(signed(alice, 9, scan))) == (RangeResponse(count=1001),)
+    assert results_of(driver.apply_one(signed(alice, 9, scan))) == (RangeResponse(count=1001),)
 
 
 def test_a_client_cannot_fill_every_entry_with_expensive_work() -> None:
@@ -373,11 +373,11 @@ def test_a_client_cannot_fill_every_entry_with_expensive_work() -> None:
     bob = driver.open(BOB)
     for turn in range(100):
         puts = (PutRequest(b"%d/%d" % (turn, number)) for number in range(10))
-        driver.one(signed(bob, 1 + turn, *puts, acked=turn, signer=BOB))
+        driver.apply_one(signed(bob, 1 + turn, *puts, acked=turn, signer=BOB))
     scan = RangeRequest(*EVERYTHING, min_mod_revision=2**40)  # four times the share of an entry
     kinds = []
     for turn in range(20):
-        outcome = driver.one(signed(alice, 1 + turn, scan))
+        outcome = driver.apply_one(signed(alice, 1 + turn, scan))
         kinds.append(type(results_of(outcome)[0]))
         driver.store.commit()
         # A restart must not reset the client's debt.

@@ -38,7 +38,7 @@ MEMBER = GENESIS.members[1].identity
 
 def open_session(driver: Driver, nonce: int) -> int:
     """Open a new session for Alice."""
-    result = decode_results(driver.one(open_envelope(nonce, driver.stamp_ms)).results)[0]
+    result = decode_results(driver.apply_one(open_envelope(nonce, driver.stamp_ms)).results)[0]
     assert isinstance(result, SessionOpened), result
     return result.session
 
@@ -69,7 +69,7 @@ def test_every_signed_envelope_with_random_operations_is_answered(seed: int) -> 
             body = EnvelopeBody(0, 0, 0, draw_operations(draw, MemberOperation, 1))
             envelope = Envelope(MEMBER, msgspec.msgpack.encode(body), bytes(64))
         driver.stamp_ms += draw.choice((0, 1, 1000))
-        results = decode_results(driver.one(envelope).results)
+        results = decode_results(driver.apply_one(envelope).results)
         answers.update(type(result).__name__ for result in results)
         if any(isinstance(result, SessionClosed) for result in results):
             session = open_session(driver, 1000 * seed + number + 10)

@@ -52,7 +52,7 @@ def assert_refused(driver: Driver, request: Envelope, code: int) -> EnvelopeFail
     """Assert that the envelope is refused, and that only the applied index changes."""
     driver.apply()  # first collect whatever has expired anyway
     before = dict(driver.store.state_records())
-    outcome = driver.one(request)
+    outcome = driver.apply_one(request)
     after = dict(driver.store.state_records())
     before.pop(ROOT, None)
     after.pop(ROOT, None)
@@ -65,7 +65,7 @@ def assert_refused(driver: Driver, request: Envelope, code: int) -> EnvelopeFail
 def test_session_numbers_are_never_reused() -> None:
     driver = Driver()
     assert [driver.open(), driver.open(BOB)] == [1, 2]
-    driver.one(envelope(1, 1, CloseSession()))
+    driver.apply_one(envelope(1, 1, CloseSession()))
     driver.stamp_ms += 3 * 60 * MINUTE_MS
     assert driver.open() == 3
 
@@ -83,17 +83,17 @@ def test_no_request_is_executed_before_the_time_that_it_names() -> None:
 def test_a_replayed_open_finds_its_session_or_is_too_old() -> None:
     driver = Driver()
     request = open_envelope(1)
-    first = driver.one(request)
-    again = driver.one(request)
+    first = driver.apply_one(request)
+    again = driver.apply_one(request)
     assert again == msgspec.structs.replace(first, duplicate=True)
     assert driver.lookup(request) == again
 
-    same_nonce = driver.one(open_envelope(1, NOW_MS + 1))
+    same_nonce = driver.apply_one(open_envelope(1, NOW_MS + 1))
     assert results_of(same_nonce) == (SessionOpened(1),)
     assert not same_nonce.duplicate
 
-    driver.one(envelope(1, 1, CloseSession()))
-    assert driver.one(request) == again
+    driver.apply_one(envelope(1, 1, CloseSession()))
+    assert driver.apply_one(request) == again
     driver.stamp_ms += 60 * MINUTE_MS + 1
     assert_refused(driver, request, Code.FAILED_PRECONDITION)
     assert not [name for name, _ in driver.store.state_records() if name.startswith(SESSION)]
@@ -101,8 +101,8 @@ def test_a_replayed_open_finds_its_session_or_is_too_old() -> None:
 
 def test_two_clients_may_use_the_same_nonce() -> None:
     driver = Driver()
-    assert results_of(driver.one(open_envelope(1, signer=ALICE))) == (SessionOpened(1),)
-    assert results_of(driver.one(open_envelope(1, signer=BOB))) == (SessionOpened(2),)
+    assert results_of(driver.apply_one(open_envelope(1, signer=ALICE))) == (SessionOpened(1),)
+    assert results_of(driver.apply_one(open_envelope(1, signer=BOB))) == (SessionOpened(2),)
 
 
 def stored(driver: Driver) -> list[int]:
@@ -124,7 +124,7 @@ def test_a_new_session_replaces_the_longest_idle_one_of_its_own_client() -> None
     used = driver.open()
     _idle = driver.open()
     driver.stamp_ms += 1
-    driver.one(envelope(used, 1, PUT))
+    driver.apply_one(envelope(used, 1, PUT))
     driver.stamp_ms += 2 * MINUTE_MS
     assert [foreign, used, driver.open()] == stored(driver)
 
@@ -141,7 +141,7 @@ def test_only_a_request_that_an_evicted_session_cannot_have_executed_may_be_sent
     session = driver.open()
     driver.open()
     executed = envelope(session, 1, PUT, time_ms=NOW_MS)
-    driver.one(executed)
+    driver.apply_one(executed)
     driver.stamp_ms += MINUTE_MS + 1
     driver.open()
     restart(driver, TWO_SESSIONS)
@@ -185,7 +185,7 @@ def test_a_restarted_member_evicts_the_same_sessions(steps: list[tuple[int, int]
         for driver in steady, restarted:
             driver.stamp_ms += later_ms
             opening = open_envelope(sequence, driver.stamp_ms)
-            driver.one(envelope(session, sequence, PUT) if session else opening)
+            driver.apply_one(envelope(session, sequence, PUT) if session else opening)
         restart(restarted, TWO_SESSIONS)
         assert steady.store.digest() == restarted.store.digest()
 
@@ -194,9 +194,9 @@ def test_a_repeated_request_gets_the_first_answer() -> None:
     driver = Driver()
     session = driver.open()
     request = envelope(session, 1, PUT, RangeRequest(b"k"))
-    first = driver.one(request)
-    driver.one(envelope(session, 2, PUT))
-    again = driver.one(request)
+    first = driver.apply_one(request)
+    driver.apply_one(envelope(session, 2, PUT))
+    again = driver.apply_one(request)
     assert again == msgspec.structs.replace(first, duplicate=True)
     assert driver.lookup(request) == again
     assert driver.store.revision == 3
@@ -214,7 +214,7 @@ def test_a_request_that_is_twice_in_one_batch_is_executed_once() -> None:
 def test_another_request_with_a_used_sequence_number_is_refused() -> None:
     driver = Driver()
     session = driver.open()
-    driver.one(envelope(session, 1, PUT))
+    driver.apply_one(envelope(session, 1, PUT))
     reused = envelope(session, 1, PutRequest(b"k", b"other"))
     assert_refused(driver, reused, Code.FAILED_PRECONDITION)
     answer = driver.lookup(reused)
@@ -226,8 +226,8 @@ def test_acknowledged_answers_are_deleted() -> None:
     driver = Driver()
     session = driver.open()
     first = envelope(session, 1, PUT)
-    driver.one(first)
-    driver.one(envelope(session, 2, PUT, acked=1))
+    driver.apply_one(first)
+    driver.apply_one(envelope(session, 2, PUT, acked=1))
     refusal = assert_refused(driver, first, Code.FAILED_PRECONDITION)
     assert "already answered, and the answer was deleted" in refusal.message
     assert isinstance(driver.lookup(first), Refusal)
@@ -236,8 +236,8 @@ def test_acknowledged_answers_are_deleted() -> None:
 def test_an_acknowledgement_does_not_skip_unexecuted_requests() -> None:
     driver = Driver()
     session = driver.open()
-    driver.one(envelope(session, 60, PUT, acked=59))
-    late = driver.one(envelope(session, 1, PUT))
+    driver.apply_one(envelope(session, 60, PUT, acked=59))
+    late = driver.apply_one(envelope(session, 1, PUT))
     assert results_of(late) == (PutResponse(),)
 
 
@@ -247,9 +247,9 @@ def test_a_request_beyond_the_window_is_refused() -> None:
     ahead = envelope(session, 65, PUT)
     assert_refused(driver, ahead, Code.FAILED_PRECONDITION)
     for sequence in (64, *range(1, 64)):
-        driver.one(envelope(session, sequence, PUT))
+        driver.apply_one(envelope(session, sequence, PUT))
     assert_refused(driver, ahead, Code.FAILED_PRECONDITION)
-    assert results_of(driver.one(envelope(session, 65, PUT, acked=1))) == (PutResponse(),)
+    assert results_of(driver.apply_one(envelope(session, 65, PUT, acked=1))) == (PutResponse(),)
 
 
 def test_a_refusal_can_be_looked_up_again() -> None:
@@ -258,7 +258,7 @@ def test_a_refusal_can_be_looked_up_again() -> None:
     session = driver.open()
     for request in (envelope(session, 65, PUT), open_envelope(2, NOW_MS + 60 * MINUTE_MS)):
         assert driver.lookup(request) is None, "it was never ordered"
-        outcome = driver.one(request)
+        outcome = driver.apply_one(request)
         driver.apply()
         assert driver.lookup(request) == outcome
 
@@ -267,7 +267,7 @@ def test_a_refusal_can_be_looked_up_again() -> None:
 def test_a_client_cannot_push_out_the_refusals_of_another() -> None:
     driver = Driver()
     request = envelope(driver.open(), 65, PUT)
-    outcome = driver.one(request)
+    outcome = driver.apply_one(request)
     flood = (envelope(9, n + 1, PUT, signer=BOB) for n in range(REFUSED_REMEMBERED_MAX + 1))
     driver.apply(*flood)
     assert driver.lookup(request) == outcome
@@ -280,16 +280,16 @@ def test_foreign_and_closed_sessions_get_the_same_refusal() -> None:
     assert_refused(driver, envelope(7, 1, PUT), Code.NOT_FOUND)
     assert driver.lookup(envelope(7, 2, PUT)) is None, "session 7 may be opened yet"
     assert isinstance(driver.lookup(envelope(session, 1, PUT)), Refusal)
-    driver.one(envelope(session, 1, CloseSession(), signer=BOB))
+    driver.apply_one(envelope(session, 1, CloseSession(), signer=BOB))
     assert assert_refused(driver, envelope(session, 2, PUT, signer=BOB), SESSION_EVICTED) == foreign
 
 
 def test_a_repeated_close_is_answered() -> None:
     driver = Driver()
     request = envelope(driver.open(), 1, PUT, CloseSession())
-    first = driver.one(request)
+    first = driver.apply_one(request)
     assert results_of(first) == (PutResponse(), SessionClosed())
-    assert driver.one(request) == msgspec.structs.replace(first, duplicate=True)
+    assert driver.apply_one(request) == msgspec.structs.replace(first, duplicate=True)
     assert driver.lookup(request) == msgspec.structs.replace(first, duplicate=True)
 
 
@@ -298,14 +298,14 @@ def test_idle_sessions_expire_despite_refused_or_repeated_requests() -> None:
     busy = driver.open()
     idle = driver.open()
     first = envelope(idle, 1, PUT)
-    driver.one(first)
+    driver.apply_one(first)
     driver.stamp_ms += 60 * MINUTE_MS
-    assert driver.one(first).duplicate
-    driver.one(envelope(idle, 99, PUT))
-    driver.one(envelope(busy, 1, PUT))
+    assert driver.apply_one(first).duplicate
+    driver.apply_one(envelope(idle, 99, PUT))
+    driver.apply_one(envelope(busy, 1, PUT))
     driver.stamp_ms += 1
     assert_refused(driver, envelope(idle, 2, PUT), Code.NOT_FOUND)
-    assert results_of(driver.one(envelope(busy, 2, PUT))) == (PutResponse(),)
+    assert results_of(driver.apply_one(envelope(busy, 2, PUT))) == (PutResponse(),)
 
 
 def test_agreed_time_never_goes_back() -> None:
@@ -323,48 +323,48 @@ def small_replies() -> Driver:
 def test_dropped_answer_of_a_write_says_that_it_was_executed() -> None:
     driver = small_replies()
     session = driver.open()
-    driver.one(envelope(session, 1, PutRequest(b"k", bytes(600))))
+    driver.apply_one(envelope(session, 1, PutRequest(b"k", bytes(600))))
     written = [
         envelope(session, sequence, PutRequest(b"k", bytes(600), prev_kv=True))
         for sequence in (2, 3)
     ]
-    first, _ = (driver.one(request) for request in written)
+    first, _ = (driver.apply_one(request) for request in written)
     revision = driver.store.revision
-    again = driver.one(written[0])
+    again = driver.apply_one(written[0])
     assert (again.duplicate, again.index, again.revision) == (True, first.index, first.revision)
     assert failure(again).code == ANSWER_DROPPED
     assert "executed" in failure(again).message
     assert driver.lookup(written[0]) == again
     assert driver.store.revision == revision
-    assert isinstance(results_of(driver.one(written[1]))[0], PutResponse)
+    assert isinstance(results_of(driver.apply_one(written[1]))[0], PutResponse)
 
 
 def test_a_large_read_is_answered_at_once_when_it_is_repeated() -> None:
     """Every replica answers from its own state, since the log accepts an envelope only once."""
     driver = small_replies()
     session = driver.open()
-    driver.one(envelope(session, 1, PutRequest(b"k", bytes(2000))))
+    driver.apply_one(envelope(session, 1, PutRequest(b"k", bytes(2000))))
     request = envelope(session, 2, RangeRequest(b"k"))
-    first = driver.one(request)
-    driver.one(envelope(session, 3, PutRequest(b"k", b"new")))
+    first = driver.apply_one(request)
+    driver.apply_one(envelope(session, 3, PutRequest(b"k", b"new")))
     again = driver.lookup(request)
     assert isinstance(again, Outcome)
     assert failure(again).code == ANSWER_DROPPED
     assert (again.index, again.revision) == (first.index, first.revision)
-    assert driver.one(request) == again, "the log gives the same answer"
+    assert driver.apply_one(request) == again, "the log gives the same answer"
 
 
 def test_answers_of_reads_are_dropped_before_those_of_writes() -> None:
     driver = small_replies()
     session = driver.open()
-    driver.one(envelope(session, 1, PutRequest(b"k", bytes(400))))
+    driver.apply_one(envelope(session, 1, PutRequest(b"k", bytes(400))))
     write = envelope(session, 2, PutRequest(b"k", bytes(400), prev_kv=True))
     read = envelope(session, 3, RangeRequest(b"k"))
-    driver.one(write)
-    driver.one(read)
-    driver.one(envelope(session, 4, PutRequest(b"k", b"", prev_kv=True)))
-    assert isinstance(results_of(driver.one(write))[0], PutResponse)
-    assert failure(driver.one(read)).code == ANSWER_DROPPED
+    driver.apply_one(write)
+    driver.apply_one(read)
+    driver.apply_one(envelope(session, 4, PutRequest(b"k", b"", prev_kv=True)))
+    assert isinstance(results_of(driver.apply_one(write))[0], PutResponse)
+    assert failure(driver.apply_one(read)).code == ANSWER_DROPPED
 
 
 STEPS = st.lists(
@@ -384,9 +384,9 @@ def test_no_delivery_executes_an_envelope_twice(steps: list[tuple[int, int, int]
             continue
         name = b"%d/%d" % (sequence, content)
         request = envelope(session, sequence, PutRequest(name), acked=acked)
-        outcome = driver.one(request)
+        outcome = driver.apply_one(request)
         if not outcome.duplicate and isinstance(results_of(outcome)[0], PutResponse):
             assert accepted.setdefault(sequence, content) == content
-    driver.one(envelope(session, 60, DeleteRangeRequest(b"\0", b"\0", prev_kv=True)))
+    driver.apply_one(envelope(session, 60, DeleteRangeRequest(b"\0", b"\0", prev_kv=True)))
     events = driver.store.key_store.keys.events((0, 0), driver.store.revision + 1)
     assert len(list(events)) == 2 * len(accepted)

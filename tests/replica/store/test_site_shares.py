@@ -34,7 +34,7 @@ def test_a_site_evicts_only_its_own_sessions() -> None:
     for _ in range(2):
         log.stamp_ms += 120_000
         assert open_all(log, "perth") > 0
-    assert results_of(log.one(request)) == (PutResponse(),)
+    assert results_of(log.apply_one(request)) == (PutResponse(),)
 
 
 def test_many_clients_of_one_site_cannot_push_out_the_answers_of_another() -> None:
@@ -43,10 +43,10 @@ def test_many_clients_of_one_site_cannot_push_out_the_answers_of_another() -> No
         "paris", PutRequest(b"paris/a", bytes(900_000)), PutRequest(b"shared/a", bytes(500_000))
     )
     request = log.request("paris", RangeRequest(b"paris/a"))
-    first = log.one(request)
+    first = log.apply_one(request)
     for name in MANY:
         log.run(name, RangeRequest(b"shared/a"))
-    assert len(log.one(request).results) == len(first.results) > 900_000
+    assert len(log.apply_one(request).results) == len(first.results) > 900_000
 
 
 def test_the_clients_of_a_site_share_one_budget_of_work() -> None:

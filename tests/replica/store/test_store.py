@@ -97,12 +97,12 @@ def test_deleted_records_are_removed_from_the_digest() -> None:
         assert driver.store.digest() == from_scratch(driver.store)
 
     for sequence in range(1, 6):
-        driver.one(envelope(alice, sequence, PUT))
-        driver.one(envelope(bob, sequence, PUT, signer=BOB))
+        driver.apply_one(envelope(alice, sequence, PUT))
+        driver.apply_one(envelope(bob, sequence, PUT, signer=BOB))
     assert_digest()
-    driver.one(envelope(alice, 6, PUT, acked=4))
+    driver.apply_one(envelope(alice, 6, PUT, acked=4))
     assert_digest()
-    driver.one(envelope(bob, 6, CloseSession(), signer=BOB))
+    driver.apply_one(envelope(bob, 6, CloseSession(), signer=BOB))
     assert_digest()
     driver.stamp_ms += 11 * 60_000
     driver.apply()
@@ -211,7 +211,7 @@ def test_invalid_envelopes_are_refused_and_change_nothing(item: Envelope, code: 
     driver = Driver()
     driver.open()
     before = [(key, value) for key, value in driver.store.state_records() if key != ROOT]
-    outcome = driver.one(item)
+    outcome = driver.apply_one(item)
     (result,) = results_of(outcome)
     assert isinstance(result, EnvelopeFailure)
     assert result.code == code
@@ -222,7 +222,7 @@ def test_invalid_envelopes_are_refused_and_change_nothing(item: Envelope, code: 
 @pytest.mark.thorough
 @given(st.binary(max_size=60))
 def test_no_body_makes_apply_raise(body: bytes) -> None:
-    (result,) = results_of(Driver().one(seal(body)))
+    (result,) = results_of(Driver().apply_one(seal(body)))
     assert isinstance(result, EnvelopeFailure)
 
 
@@ -243,7 +243,7 @@ def test_check_refuses_what_apply_refuses_before_it_is_proposed() -> None:
 def test_operations_are_independent_and_in_order() -> None:
     driver = Driver()
     item = envelope(driver.open(), 1, PUT, PutRequest(b""), PUT, RangeRequest(b"k"))
-    outcome = driver.one(item)
+    outcome = driver.apply_one(item)
     put, failed, again, read = results_of(outcome)
     assert put == again == PutResponse()
     assert isinstance(failed, Failure)
@@ -254,9 +254,9 @@ def test_operations_are_independent_and_in_order() -> None:
 def test_an_operation_gets_its_full_budget_or_is_deferred_with_all_later_ones() -> None:
     driver = Driver(StoreLimits(answer_bytes=1500, shared_bytes=1500))
     session = driver.open()
-    driver.one(envelope(session, 1, PutRequest(b"k", bytes(1000))))
+    driver.apply_one(envelope(session, 1, PutRequest(b"k", bytes(1000))))
     reads = [RangeRequest(b"k")] * 3
-    outcome = driver.one(envelope(session, 2, *reads, PutRequest(b"late")))
+    outcome = driver.apply_one(envelope(session, 2, *reads, PutRequest(b"late")))
     first, second, *rest = results_of(outcome)
     assert first == second
     assert not isinstance(first, Failure)

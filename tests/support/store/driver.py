@@ -87,13 +87,13 @@ class Driver:
     def apply(self, *envelopes: Envelope) -> tuple[Outcome, ...]:
         return self.store.apply(self.store.applied_index + 1, Batch(self.stamp_ms, envelopes))
 
-    def one(self, item: Envelope) -> Outcome:
+    def apply_one(self, item: Envelope) -> Outcome:
         (outcome,) = self.apply(item)
         return outcome
 
     def open(self, signer: Ed25519Signer = ALICE) -> int:
         self._nonce += 1
-        outcome = self.one(open_envelope(self._nonce, self.stamp_ms, signer))
+        outcome = self.apply_one(open_envelope(self._nonce, self.stamp_ms, signer))
         (result,) = decode_results(outcome.results)
         assert isinstance(result, SessionOpened)
         return result.session

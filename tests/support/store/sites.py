@@ -92,7 +92,7 @@ class SitesStore(Driver):
     def try_open(self, name: str) -> Any:
         opening = OpenSession(self.store.applied_index.to_bytes(16, "big"), self.stamp_ms)
         request = _envelope(name, EnvelopeBody(0, 0, 0, (opening,)))
-        return results_of(self.one(request))[0]
+        return results_of(self.apply_one(request))[0]
 
     def request(self, name: str, *operations: Any) -> Envelope:
         if name not in self._sessions:
@@ -104,7 +104,7 @@ class SitesStore(Driver):
 
     def run(self, name: str, *operations: Any) -> Any:
         """Execute a request in an entry of its own, and return its last result."""
-        return results_of(self.one(self.request(name, *operations)))[-1]
+        return results_of(self.apply_one(self.request(name, *operations)))[-1]
 
 
 def _envelope(name: str, body: EnvelopeBody) -> Envelope:

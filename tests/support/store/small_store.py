@@ -40,7 +40,7 @@ class SmallStore(Driver):
         """Execute one request in an entry of its own, and return its results."""
         self._sequence += 1
         request = envelope(self._session, self._sequence, *operations, acked=self._sequence - 1)
-        return results_of(self.one(request))
+        return results_of(self.apply_one(request))
 
     def change(self, **settings: Any) -> None:
         """Begin an epoch with other settings."""

@@ -27,7 +27,7 @@ def pending_pulls(store: Store) -> PendingPulls:
 async def test_a_pull_may_start_at_any_revision(after: tuple[int, int]) -> None:
     driver = Driver()
     pages = []
-    driver.one(envelope(driver.open(), 1, PutRequest(b"a")))
+    driver.apply_one(envelope(driver.open(), 1, PutRequest(b"a")))
     pulls = pending_pulls(driver.store)
     pulls.enter(BOB.public_key, Pull(1, b"a", b"", after), pages.append)
     await pulls.serve_due()
@@ -42,7 +42,7 @@ async def test_a_prompt_pull_is_answered_when_its_revision_is_executed() -> None
     pulls = pending_pulls(driver.store)
     pulls.enter(BOB.public_key, Pull(1, b"a", b"", (1, LAST), prompt_at=3), pages.append)
     for number in (1, 2, 3):
-        driver.one(envelope(session, number, PutRequest(b"other")))
+        driver.apply_one(envelope(session, number, PutRequest(b"other")))
         await pulls.serve_due()
     assert [page.upto for page in pages] == [(3, LAST)]
 
@@ -59,11 +59,11 @@ async def test_a_pull_that_fails_hides_no_event_from_the_others() -> None:
     pulls.enter(BOB.public_key, Pull(1, b"a", b"", (1, LAST)), broken)
     pulls.enter(ALICE.public_key, Pull(1, b"a", b"", (1, LAST)), pages.append)
     await pulls.serve_due()
-    driver.one(envelope(session, 1, PutRequest(b"a")))
+    driver.apply_one(envelope(session, 1, PutRequest(b"a")))
     with pytest.raises(RuntimeError, match="a bug"):
         await pulls.serve_due()
 
-    driver.one(envelope(session, 2, PutRequest(b"a")))
+    driver.apply_one(envelope(session, 2, PutRequest(b"a")))
     await pulls.serve_due()
     assert [event.kv.mod_revision for page in pages for event in page.events] == [2, 3]
 
@@ -72,7 +72,7 @@ async def test_a_pull_that_fails_hides_no_event_from_the_others() -> None:
 async def test_the_expensive_watches_of_one_client_do_not_delay_those_of_another() -> None:
     driver = Driver()
     answered = []
-    driver.one(envelope(driver.open(), 1, *[PutRequest(b"a")] * 100))
+    driver.apply_one(envelope(driver.open(), 1, *[PutRequest(b"a")] * 100))
     pulls = pending_pulls(driver.store)
     for number in range(20):
         pull = Pull(number, b"a", b"", (1, LAST))
@@ -124,7 +124,7 @@ async def test_events_after_a_failure_wait_until_a_quorum_has_reported_it(
 async def test_other_work_gets_time_after_an_expensive_page() -> None:
     driver = Driver()
     order = []
-    driver.one(envelope(driver.open(), 1, PutRequest(b"a")))
+    driver.apply_one(envelope(driver.open(), 1, PutRequest(b"a")))
 
     def expensive(_page: object) -> None:
         time.sleep(4 * SLICE_S_MAX)  # blocks the loop, as a long scan does

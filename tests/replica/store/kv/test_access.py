@@ -141,14 +141,14 @@ def test_rights_change_with_the_epoch_also_for_an_open_session() -> None:
     store = driver.store
     bob = driver.open(BOB)
     put = PutRequest(b"k", b"bob")
-    before = driver.one(envelope(bob, 1, put, signer=BOB))
+    before = driver.apply_one(envelope(bob, 1, put, signer=BOB))
     assert results_of(before) == (op.PutResponse(),)
     store.enter(with_client(store.record, "bob", rights=NO_RIGHTS))
-    after = driver.one(envelope(bob, 2, put, signer=BOB))
+    after = driver.apply_one(envelope(bob, 2, put, signer=BOB))
     assert results_of(after) == (Failure(Code.PERMISSION_DENIED, Reason.PERMISSION_DENIED),)
     assert after.revision == before.revision
     store.enter(with_client(store.record, "bob", rights=ALL_RIGHTS))
-    assert results_of(driver.one(envelope(bob, 3, put, signer=BOB))) == (op.PutResponse(),)
+    assert results_of(driver.apply_one(envelope(bob, 3, put, signer=BOB))) == (op.PutResponse(),)
 
 
 def test_reads_that_skip_the_log_need_permissions_too() -> None:

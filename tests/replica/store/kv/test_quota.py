@@ -187,18 +187,18 @@ def test_the_answers_of_many_sessions_fit_their_budget_and_spare_other_clients()
     log = SmallStore(quota_bytes=2 * MIB)
     log.run(PutRequest(b"k", bytes(900_000)))
     bobs_read = envelope(log.open(BOB), 1, RangeRequest(b"k"), signer=BOB)
-    answer = log.one(bobs_read).results
+    answer = log.apply_one(bobs_read).results
     for number in range(12):
         if number == 6:
             log.store.digest()
             log.store = Store(log.genesis, records=log.store.storage)
-        log.one(envelope(log.open(), 1, RangeRequest(b"k")))
+        log.apply_one(envelope(log.open(), 1, RangeRequest(b"k")))
     assert (
         SESSIONS_BUDGET_BYTES_MIN // 4
         < session_bytes(log)
         < SESSIONS_BUDGET_BYTES_MIN // 2 + 10_000
     )
-    assert log.one(bobs_read).results == answer
+    assert log.apply_one(bobs_read).results == answer
 
 
 @pytest.mark.slow

@@ -121,7 +121,7 @@ def test_overwrites_cannot_push_out_the_recent_history(*, copies: bool) -> None:
             more = [op.PutRequest(put.key, ignore_value=True)] * 100 if copies else [put] * 3
             for _ in range(5):
                 request = log.request(site, *more, op.DeleteRangeRequest(b"shared/a"))
-                results = results_of(log.one(request))
+                results = results_of(log.apply_one(request))
             assert set(results) == {op.Deferred()}, "operations stay in order"
         recent_revisions = revisions[-5:]
         assert log.store.key_store.keys.head.compacted <= recent_revisions[0]
