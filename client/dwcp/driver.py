@@ -44,7 +44,8 @@ from dwcp._session.history_guard import HistoryGuard
 from dwcp._session.history_probe import HistoryProbe
 from dwcp._session.in_flight import Output
 from dwcp._session.lie_reporter import LieReporter
-from dwcp._session.operation_queue import GROUP_BYTES_MAX, Limits, checked_value
+from dwcp._session.operation_queue import GROUP_BYTES_MAX as GROUP_BYTES_MAX  # noqa: PLC0414
+from dwcp._session.operation_queue import Limits, checked_value
 from dwcp._session.outcomes import (
     Broken,
     Declined,

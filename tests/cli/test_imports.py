@@ -38,6 +38,7 @@ MAY_LOAD: Final[dict[str, set[str]]] = {
     "doc": {"sqlite3"},
     "admin": {"aiohttp", "dwcp_operator"},
     "backup": {"aiohttp", "dwcp_operator"},
+    "load": {"aiohttp", "dwcp_operator", "sqlite3"},
     "undo": {"aiohttp", "dwcp_operator", "sqlite3"},
     "audit": {"aiohttp", "dwcp_operator"},
     "archive": {"aiohttp", "dwcp_operator"},

@@ -166,6 +166,15 @@ def test_the_audit_guide_works(here: Path) -> None:
         page.run("dwcp archive verify", "dwcp audit")
 
 
+def test_the_load_guide_works(here: Path) -> None:
+    with Page("how-to/load.md", here) as page:
+        page.callback(page.sh, "dwcp down")
+        page.inline("dwcp up")
+        page.run("dwcp put", "dwcp get", "dwcp del", "dwcp load")
+        page.save("own.json", '"kvs"')
+        assert "hello" in page.sh("cat own.json | dwcp load - && dwcp get greeting")
+
+
 def test_the_undo_guide_works(here: Path) -> None:
     with Page("how-to/undo.md", here, {"XDG_STATE_HOME": str(here)}) as page:
         page.callback(page.sh, "dwcp down")

@@ -215,18 +215,18 @@ def _save(old_values: OldValues, plan: Plan, target: Target, connected: WithClie
 def _carry_out(run: Undo, plan: Plan, connected: WithClient, *, is_confirmed: bool) -> None:
     with byte_progress() as on_progress:
         connected(partial(run.compare, on_progress=on_progress))
-    _print_summary(plan)
+    print_summary(plan, _HEADINGS)
     if plan.count(*TO_WRITE):
         with progress("checking the room"), exit_on(EXIT_REFUSED, UndoError):
             deletes_first = connected(partial(require_room, plan=plan, warn=warn))
         if not (is_confirmed or _ask()):
-            _print_data(plan, None)
+            print_data(plan, None)
             fail(EXIT_REFUSED, "nothing was changed. To make these changes, add --yes")
         with byte_progress() as on_progress, exit_on(EXIT_REFUSED, UndoError):
             connected(partial(run.write, on_progress=on_progress, deletes_first=deletes_first))
         say(f"\nWrote {run.written or 'nothing'}.")
-        _print_summary(plan)
-    _print_data(plan, run.written)
+        print_summary(plan, _HEADINGS)
+    print_data(plan, run.written)
     if plan.count(*LEFT_ALONE):
         sys.exit(EXIT_KEYS_LEFT)
 
@@ -235,11 +235,12 @@ def _ask() -> bool:
     return sys.stdin.isatty() and click.confirm("Make these changes?", err=True)
 
 
-def _print_summary(plan: Plan) -> None:
+def print_summary(plan: Plan, headings: dict[State, str]) -> None:
+    """Print the number of keys in each state, and the first keys that are not done."""
     for state, count in plan.counts().items():
         if count == 0:
             continue
-        say(f"{_HEADINGS[state]}: {count:,} {'key' if count == 1 else 'keys'}")
+        say(f"{headings[state]}: {count:,} {'key' if count == 1 else 'keys'}")
         if state in (State.UNDONE, State.SAME):
             continue
         for row in islice(plan.rows(state), KEYS_SHOWN_MAX):
@@ -249,11 +250,16 @@ def _print_summary(plan: Plan) -> None:
             say(f"  and {count - KEYS_SHOWN_MAX:,} more, which -o json lists")
 
 
-def _print_data(plan: Plan, written: Revisions | None) -> None:
-    """For JSON and YAML, print the counts, and then each key that has not been undone."""
+def print_data(plan: Plan, written: Revisions | None, written_as: str = "undone") -> None:
+    """For JSON and YAML, print the counts, and then each key that is not done.
+
+    `written_as` names the count of the keys that were written.
+    """
     if output_format() == "table":
         return
     revisions = {"first": written.first, "last": written.last} if written else None
-    show({"counts": plan.counts(), "revisions": revisions})
+    counts = {state.value: count for state, count in plan.counts().items()}
+    counts[written_as] = counts.pop(State.UNDONE)
+    show({"counts": counts, "revisions": revisions})
     for row in plan.rows(*TO_WRITE, *LEFT_ALONE):
         show({"key": base64.b64encode(row.key).decode(), "state": row.state, "reason": row.reason})

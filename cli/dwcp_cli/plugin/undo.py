@@ -1,10 +1,12 @@
-"""`kubectl dwcp undo`: puts back keys that were deleted or changed by mistake.
+"""`kubectl dwcp undo` and `load`, which wrap the `dwcp` commands of the same names.
 
-This command wraps `dwcp undo`. Similar wrappers are in data.py. This one is separate, because its
-imports would slow down the start of `get` and `put`.
+Similar wrappers are in data.py. These are separate, because their imports would slow down the start
+of `get` and `put`.
 """
 
-from dwcp_cli.data import undo as local
+from dwcp_cli.data import load as local_load
+from dwcp_cli.data import undo as local_undo
 from dwcp_cli.plugin.data import on_kubernetes
 
-undo = on_kubernetes(local.undo, local.EXIT_HELP)
+undo = on_kubernetes(local_undo.undo, local_undo.EXIT_HELP)
+load = on_kubernetes(local_load.load, local_load.EXIT_HELP)

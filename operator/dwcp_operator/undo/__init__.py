@@ -16,4 +16,6 @@ their old values. So the undo need not know whether its last writes before the c
 Each run repeats step 1, so that an earlier run's plan cannot change its result. There are two
 exceptions: the saved plan replaces a history that has been compacted, and an unfinished undo of an
 open range keeps its last revision.
+
+`dwcp load` also uses steps 2 and 3, with a temporary plan that it fills from the user's file.
 """

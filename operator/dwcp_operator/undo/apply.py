@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from hashlib import sha256
 from typing import Final
 
@@ -72,6 +73,8 @@ class Undo:
         self._on_progress: OnProgress = ignore_progress
         self.written: Revisions | None = None
         """The first and the last revision that this run has created."""
+        self.unanswered_keys = 0
+        """How many keys were sent without an answer, so that they may or may not be written."""
 
     # --- comparing -------------------------------------------------------------------------------
 
@@ -163,7 +166,7 @@ class Undo:
         deletes_first: bool = False,
     ) -> None:
         """Write the keys that `compare` has chosen. With `deletes_first`, deletions make room."""
-        batches = self._begin("writing the old values", on_progress, *TO_WRITE)
+        batches = self._begin("writing", on_progress, *TO_WRITE)
         try:
             if deletes_first:
                 await _in_parallel(self._deletions(), lambda rows: self._write_batch(client, rows))
@@ -197,7 +200,8 @@ class Undo:
         operations = [self._operation_for(row) for row in rows]
         reads = [RangeRequest(row.key, keys_only=True) for row in rows]
         try:
-            result = await client.txn(conditions, operations, otherwise=reads)
+            with self._awaiting_answer(rows):
+                result = await client.txn(conditions, operations, otherwise=reads)
         except errors.TooLarge:
             (row,) = rows
             await self._send_largest(client, row)
@@ -224,9 +228,20 @@ class Undo:
             self._finish([row], State.REFUSED, reason)
             return
         assert row.value is not None, "a deletion is small"
-        result = await client.put(row.key, row.value, lease=self._lease_of(row))
+        with self._awaiting_answer([row]):
+            result = await client.put(row.key, row.value, lease=self._lease_of(row))
         self._note_revision(result.revision)
         self._finish([row], State.UNDONE)
+
+    @contextmanager
+    def _awaiting_answer(self, rows: list[Row]) -> Iterator[None]:
+        try:
+            yield
+        except errors.NotExecuted:
+            raise
+        except BaseException:
+            self.unanswered_keys += len(rows)
+            raise
 
     def _finish(self, rows: list[Row], state: State, reason: str = "") -> None:
         for row in rows:
@@ -265,12 +280,12 @@ class Undo:
 async def _in_parallel(
     batches: Iterator[list[Row]], handle: Callable[[list[Row]], Awaitable[None]]
 ) -> None:
-    """Handle several batches at a time. After an error, start no new batches.
+    """Handle several batches at a time. After an error or Ctrl-C, start no new batches.
 
     We let the running batches finish. If we cancelled them, their writes could still happen, and we
     would not learn the results.
     """
-    failures: list[Exception] = []
+    failures: list[BaseException] = []
 
     async def work() -> None:
         try:
@@ -279,6 +294,12 @@ async def _in_parallel(
         except Exception as error:  # noqa: BLE001 - it is raised below
             failures.append(error)
 
-    await asyncio.gather(*(work() for _ in range(IN_FLIGHT_MAX)))
+    workers = [asyncio.create_task(work()) for _ in range(IN_FLIGHT_MAX)]
+    try:
+        await asyncio.wait(workers)
+    except asyncio.CancelledError as interruption:
+        failures.append(interruption)
+        await asyncio.wait(workers)  # after a second Ctrl-C, asyncio cancels the workers too
+        raise
     if failures:
         raise failures[0]

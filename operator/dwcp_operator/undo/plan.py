@@ -118,8 +118,11 @@ class Row:
 class Plan:
     """An open plan. Only one batch of its rows is read into memory at a time."""
 
-    def __init__(self, path: Path, file: BinaryIO, database: sqlite3.Connection) -> None:
+    def __init__(
+        self, path: Path | None, file: BinaryIO | None, database: sqlite3.Connection
+    ) -> None:
         self.path = path
+        """None for a temporary plan."""
         self._file = file
         self._database = database
         self._unsaved_rows = 0
@@ -166,7 +169,7 @@ class Plan:
         self.revision = revision
         return kept
 
-    def _keep_former_values(self) -> Path:
+    def _keep_former_values(self) -> Path | None:
         former = self._database.execute("SELECT key, value, lease FROM former")
         changes = (KeyChange(key, value, lease) for key, value, lease in former)
         with open_plan(secrets.token_hex(16)) as kept:
@@ -185,7 +188,7 @@ class Plan:
             self.added_rows += inserted.rowcount
             self._added_bytes += len(change.key) + len(change.old_value or b"")
             self.on_progress(Progress("saving the old values", self._added_bytes))
-            if self._added_bytes >= self._synced_bytes + STEP_BYTES:
+            if self._file and self._added_bytes >= self._synced_bytes + STEP_BYTES:
                 # Syncing all values at the commit would stall members that share this disk.
                 system.sync_data(self._file.fileno())
                 self._synced_bytes = self._added_bytes
@@ -284,6 +287,21 @@ def open_plan(name: str) -> Iterator[Plan]:
         raise UndoError(
             f"cannot use {path}: {error}. If its disk is full, make room. If the file is damaged, "
             "move it away. Then run the command again"
+        ) from None
+
+
+@contextmanager
+def temporary_plan() -> Iterator[Plan]:
+    """A plan that leaves no file behind, even if the process is killed. Raises UndoError."""
+    try:
+        # For an empty name, SQLite uses a private file that it has already unlinked.
+        with closing(sqlite3.connect("")) as database:
+            database.executescript(_SCHEMA)
+            yield Plan(None, None, database)
+    except sqlite3.Error as error:
+        raise UndoError(
+            f"cannot keep a temporary copy of the keys: {error}. Set TMPDIR to a folder with "
+            "enough space, and run the command again"
         ) from None
 
 

@@ -91,7 +91,7 @@ async def require_room(client: Client, plan: Plan, warn: Warn) -> bool:
     while True:
         reports = await _ask_members(client)
         if len(reports) <= liars_max:
-            warn("cannot check whether the old values fit: too few members report their room")
+            warn("cannot check whether the values fit: too few members report their room")
             return is_tight
         shortages = []
         lasting = []
@@ -169,16 +169,16 @@ def _shortages(client: Client, demand: Demand, room: RoomView, revision: int) ->
         if needed_bytes is not None and needed_bytes > free_bytes:
             yield (
                 f"the prefix {prefix.decode()!r} lacks {_size(needed_bytes - free_bytes)} for the "
-                "old values. Delete other keys there, or raise its quota in the policy"
+                "values. Delete other keys there, or raise its quota in the policy"
             )
     our_site = dict(sites.keys_with_sites()).get(client.public_key)
     for site, free_bytes in zip(sites.policy.sites, room.site_bytes, strict=False):
         allowed_bytes = max(0, free_bytes) * SITE_PERCENT_MAX // 100
         if site.name == our_site and demand.written_bytes > allowed_bytes:
             yield (
-                f"the undo would write {_size(demand.written_bytes)}, and keepHistory leaves this "
-                f"site {_size(allowed_bytes)} for it. Let each site undo a part with --prefix, or "
-                "raise the quotas in the policy"
+                f"the writes need {_size(demand.written_bytes)}, and keepHistory leaves this "
+                f"site {_size(allowed_bytes)} for them. Let each site load some of the keys, or "
+                "undo a part with --prefix. Or raise the quotas in the policy"
             )
 
 
@@ -190,11 +190,11 @@ def _store_shortages(
     if client.record.settings.has_retention:
         needed_bytes = demand.written_bytes
         advice = (
-            "Raise spec.quota. Or, as this undo no longer needs the history, an administrator can "
+            "Raise spec.quota. Or, as the command does not need the history, an administrator can "
             f"discard what is left of it with `dwcp compact {revision}`"
         )
     if needed_bytes > free_bytes:
-        yield f"the store lacks {_size(needed_bytes - free_bytes)} for the old values. {advice}"
+        yield f"the store lacks {_size(needed_bytes - free_bytes)} for the values. {advice}"
 
 
 def _size(size_bytes: int) -> str:

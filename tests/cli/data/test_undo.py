@@ -125,7 +125,7 @@ def test_each_step_reports_its_bytes(shared: Local, client: SyncClient) -> None:
     assert {report.task: (report.done_bytes, report.total_bytes) for report in reports} == {
         "saving the old values": (12, 0),
         "comparing": (12, 12),
-        "writing the old values": (6, 6),
+        "writing": (6, 6),
     }
 
 

@@ -1,0 +1,196 @@
+"""`dwcp load` against clusters of real processes."""
+
+from __future__ import annotations
+
+import base64
+import json
+import signal
+import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+
+import psutil
+import pytest
+from click.testing import CliRunner
+
+from dwcp import Put, SyncClient, errors
+from dwcp.wire.constants import MAX_ENVELOPE_BYTES, MAX_KEY_BYTES
+from dwcp_cli.group import dwcp
+from support.cli.local import MANIFEST, Local
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+
+MANY = {b"l/%05d" % number: b"%d" % number for number in range(8000)}
+
+
+@pytest.fixture
+def client(shared: Local) -> Iterator[SyncClient]:
+    with SyncClient.from_directory(shared.root) as connected:
+        yield connected
+        connected.delete(prefix="l/")
+
+
+def load(local: Local, text: str, *options: str, code: int = 0) -> str:
+    command = ["load", "-", f"--data={local.root}", *options]
+    result = CliRunner().invoke(dwcp, command, input=text, catch_exceptions=False)
+    assert result.exit_code == code, result.output
+    return result.output
+
+
+def export(local: Local, *options: str) -> str:
+    return local.here("get", "l/", "--prefix", "-o", "json", *options)
+
+
+def file_with(*pairs: tuple[bytes, bytes]) -> str:
+    entries = [
+        {"key": base64.b64encode(key).decode(), "value": base64.b64encode(value).decode()}
+        for key, value in pairs
+    ]
+    return json.dumps({"kvs": entries})
+
+
+def values(client: SyncClient) -> dict[bytes, bytes]:
+    return {kv.key: kv.value for kv in client.scan(prefix="l/")}
+
+
+def test_what_get_prints_is_read_back(shared: Local, client: SyncClient) -> None:
+    assert "no keys" in load(shared, export(shared))
+    client.execute(Put(b"l/\xff\0", b"\0\xfe"), Put("l/empty", ""))
+    client.execute(*(Put(f"l/{number}".ljust(MAX_KEY_BYTES), "x") for number in range(20)))
+    before = values(client)
+    text = export(shared)
+    client.delete(prefix="l/")
+
+    assert "Loaded: 22 keys" in load(shared, text)
+    assert values(client) == before
+    assert load(shared, text) == "Already as in the file: 22 keys\n"
+
+
+def test_a_bad_file_changes_nothing(shared: Local, client: SyncClient) -> None:
+    client.put("l/a", "kept")
+    bad_files = {
+        "expected '}'": file_with(*MANY.items()).removesuffix("}"),
+        "twice": file_with((b"l/a", b"1"), (b"l/b", b"1"), (b"l/a", b"2")),
+        "has no value": export(shared, "--keys-only"),
+    }
+    for message, text in bad_files.items():
+        assert message in load(shared, text, "--overwrite", code=2)
+        assert values(client) == {b"l/a": b"kept"}
+
+
+def test_existing_keys_need_overwrite(shared: Local, client: SyncClient) -> None:
+    client.execute(Put("l/a", "old"), Put("l/other", "old"))
+    text = file_with((b"l/a", b"new"), (b"l/b", b"new"))
+    assert "--overwrite" in load(shared, text, code=6)
+    assert values(client) == {b"l/a": b"old", b"l/b": b"new", b"l/other": b"old"}
+    load(shared, text, "--overwrite")
+    assert values(client) == {b"l/a": b"new", b"l/b": b"new", b"l/other": b"old"}
+
+
+def test_a_lock_is_neither_replaced_nor_brought_back(shared: Local, client: SyncClient) -> None:
+    lease = client.lease_grant(600).id
+    client.put("l/lock", "holder", lease=lease)
+    text = export(shared)
+    assert "running program" in load(shared, text, "--overwrite", "--without-lease", code=6)
+    client.delete("l/lock")
+    assert "running program" in load(shared, text, code=6)
+    client.lease_revoke(lease)
+    assert "--without-lease" in load(shared, text, code=6)
+    assert not values(client)
+
+    load(shared, text, "--without-lease")
+    assert [kv.lease for kv in client.get(prefix="l/")] == [0]
+
+
+def test_the_size_limit_is_that_of_a_put(shared: Local, client: SyncClient) -> None:
+    for size_bytes in range(MAX_ENVELOPE_BYTES, 0, -1):
+        try:
+            client.put("l/a", bytes(size_bytes))
+            break
+        except errors.TooLarge:
+            continue
+    text = export(shared)
+    client.delete("l/a")
+
+    too_large = file_with((b"l/a", bytes(size_bytes + 1)))
+    assert f"to {size_bytes:,} bytes" in load(shared, too_large, code=2)
+    assert "--overwrite writes it" in load(shared, text, code=6)
+    assert "no answer" not in load(shared, text, "--overwrite")
+    assert values(client) == {b"l/a": bytes(size_bytes)}
+
+
+def start_loading_many(local: Local, folder: Path, *options: str) -> subprocess.Popen[str]:
+    path = folder / "many.json"
+    path.write_text(file_with(*MANY.items()))
+    return subprocess.Popen(
+        [*local.command, "load", str(path), f"--data={local.root}", "-o", "json", *options],
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+        # A shell's background jobs ignore Ctrl-C, and their children inherit that.
+        preexec_fn=partial(signal.signal, signal.SIGINT, signal.SIG_DFL),  # noqa: PLW1509
+    )
+
+
+def test_ctrl_c_reports_exactly_what_remains(
+    shared: Local, client: SyncClient, tmp_path: Path
+) -> None:
+    with client.watch("l/00000") as watch, start_loading_many(shared, tmp_path) as process:
+        watch.poll(120_000)
+        process.send_signal(signal.SIGINT)
+        output, messages = process.communicate(timeout=120)
+    assert process.returncode == 130, messages
+    assert "no answer" not in messages
+
+    summary, *rows = map(json.loads, output.splitlines())
+    remaining = {base64.b64decode(row["key"]) for row in rows}
+    assert remaining == MANY.keys() - values(client).keys()
+    assert summary["counts"]["loaded"] == len(MANY) - len(remaining)
+    assert f"Loaded: {len(remaining):,} keys" in load(shared, file_with(*MANY.items()))
+    assert values(client) == MANY
+
+
+def test_after_an_outage_no_key_is_written_twice(cluster: Local, tmp_path: Path) -> None:
+    cluster.start()
+    members = [psutil.Process(pid) for pid in cluster.pids().values()]
+    with SyncClient.from_directory(cluster.root) as client:
+        with (
+            client.watch("l/00000") as watch,
+            start_loading_many(cluster, tmp_path, "--timeout=10s") as process,
+            ExitStack() as outage,
+        ):
+            watch.poll(120_000)
+            for member in members:
+                member.suspend()
+                outage.callback(member.resume)
+            _, messages = process.communicate(timeout=120)
+        assert process.returncode in (4, 5), messages
+        assert "got no answer" in messages
+
+        # Writes of the first run may still arrive. The second run then reports them as skipped.
+        second_run = cluster.dwcp("load", str(tmp_path / "many.json"))
+        assert second_run.returncode in (0, 6), second_run.stderr
+        assert values(client) == MANY
+        assert {kv.version for kv in client.scan(prefix="l/")} == {1}
+
+
+def test_rights_rules_and_room_are_checked_first(cluster: Local, tmp_path: Path) -> None:
+    manifest = tmp_path / "manifest.yaml"
+    manifest.write_text(MANIFEST.read_text() + "  appendOnly: [l/log/]\n  quota: 32Mi\n")
+    cluster.start(manifest)
+    cluster.here("admin client add", "web", "--read=l/", "--write=l/a")
+    web = Local(tmp_path / "web")
+    cluster.here("admin client export", "web", str(web.root))
+    load(cluster, file_with((b"l/log/1", b"old")))
+
+    allowed = (b"l/a", b"new")
+    assert "to write the key 'l/b'" in load(web, file_with(allowed, (b"l/b", b"new")), code=1)
+    assert "right to read" in load(web, file_with(allowed, (b"secret", b"new")), code=1)
+    changes_log = file_with(allowed, (b"l/log/1", b"new"))
+    assert "append-only" in load(cluster, changes_log, "--overwrite", code=1)
+    large = [(b"l/%d" % number, bytes(1024**2)) for number in range(33)]
+    assert "the store lacks" in load(cluster, file_with(*large), code=1)
+    with SyncClient.from_directory(cluster.root) as client:
+        assert values(client) == {b"l/log/1": b"old"}
