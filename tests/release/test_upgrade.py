@@ -26,6 +26,7 @@ from support import pinned_numbers
 from support.cli.local import QUICKSTART, Local, left_running, local_cluster
 from support.cli.sites import NAMES, Site, Sites, agree, local_sites, policy_of, with_documents
 from support.freeze import FROZEN
+from support.previous_release import check_out, previous_release
 from support.replica.next_version import add_resource_fields, with_new_setting, with_next_version
 from support.replica.ports import free_port
 from tools.commands import ROOT, run

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import dwcp
+from dwcp.sync import SyncDoc
 
 DEVICES: Final = 16
 RESTART_EVERY: Final = 25
@@ -38,7 +39,7 @@ class Fleet:
                 self._clients.pop(device).close()
         self._document(device).safe()
 
-    def _document(self, device: int) -> dwcp.SyncDoc:
+    def _document(self, device: int) -> SyncDoc:
         if device not in self._clients:
             folder = Path(self._folder.name, str(device))
             client = dwcp.SyncClient.from_directory(self._client_dir, documents_dir=folder)
