@@ -210,7 +210,7 @@ def test_scaling_to_seven_members_and_back_loses_no_write(cluster: Local, tmp_pa
     assert "is not a member" in cluster.refused("admin replace", "quickstart-6")
 
 
-def test_a_number_of_members_that_is_not_3f_plus_1_is_refused(shared: Local) -> None:
+def test_too_few_or_too_many_members_are_refused(shared: Local) -> None:
     assert "spec.replicas=14 is not possible with Byzantine trust: use 4 to 13" in shared.refused(
         "scale", "--replicas=14"
     )

@@ -46,7 +46,7 @@ def test_a_high_threshold_below_the_low_one_is_raised_to_it() -> None:
     assert converted.rate_bps == 10**8
 
 
-def test_mode_thresholds_and_checkpoint_interval_can_be_changed() -> None:
+def test_mode_thresholds_can_be_changed() -> None:
     before = load_manifest(MANIFEST % ("Auto", "{}")).spec.manifest()
     after = load_manifest(MANIFEST % ("Internet", "{roundTripLowMs: 5}")).spec.manifest()
     assert forbidden_changes(before, {**after, "requestTimeout": "3s"}) == ()
