@@ -9,17 +9,22 @@ from copy import deepcopy
 
 import msgspec
 import pytest
+import yaml
 from msgspec.structs import replace
 
 from dwcp.wire.records import decode_genesis
+from dwcp_operator.backups.first_revision import STEP_MIN
 from dwcp_operator.kube.objects.secrets import data_of, encoded
 from dwcp_operator.plan.history import HISTORY_FILE, VerifiedHistory
 from dwcp_operator.resource.access import rotation_annotation
+from dwcp_operator.resource.cluster import PAUSED_ANNOTATION
 from dwcp_operator.resource.recovery import RECOVER_ANNOTATION, target_of
+from dwcp_operator.resource.secret_ids import ADMIN, NEXT_ADMIN_FILE
+from dwcp_operator.secret_store import new_key
 from support.kube.apiserver import Object
 from support.kube.simulated.platform import CLAIMS, is_true
 from support.kube.simulated.world import World
-from support.kube.subjects import UID
+from support.kube.subjects import UID, subject
 
 TAG = UID[:8]
 MEMBERS = {f"demo-{number}" for number in range(4)}
@@ -368,3 +373,106 @@ def test_a_recovery_that_is_stuck_before_its_genesis_can_take_other_data(
     wait_ready(world)
     check_recovered(world, before, client_key)
     assert ("backup" in world.status["recoveredFrom"]) != is_withdrawn
+
+
+@pytest.mark.thorough
+def test_a_lost_client_key_comes_from_its_published_copy_if_that_is_in_force(world: World) -> None:
+    hibernate(world)
+    ask(world)
+    del world.kube.objects["secrets", "shop", f"demo-{TAG}-key-default"]
+    assert "will be replaced" not in ask(world)
+
+    world.annotate(rotation_annotation("default"), "1")
+    assert ask(world).endswith("will be replaced: client default")
+    world.annotate(rotation_annotation("default"), "")
+    world.kube.all("secrets")["demo-client"]["data"] |= encoded({"client.key": new_key()})
+    assert ask(world).endswith("will be replaced: client default")
+
+
+@pytest.mark.thorough
+def test_only_an_unfinished_rotation_brings_in_another_admin_key(world: World) -> None:
+    hibernate(world)
+    ask(world)
+    files = world.kube.all("secrets")[f"demo-{TAG}-admin"]["data"]
+    files |= encoded({ADMIN.file: new_key()})
+    assert ask(world).endswith("will be replaced: admin")
+    files |= encoded({NEXT_ADMIN_FILE: b"damaged"})
+    assert ask(world).endswith("will be replaced: admin")
+    files |= encoded({NEXT_ADMIN_FILE: new_key()})
+    assert "will be replaced" not in ask(world)
+
+
+@pytest.mark.thorough
+def test_the_status_shows_stopped_members_and_a_pause_holds_the_consent_back(world: World) -> None:
+    lose_two_volumes(world)
+    ask(world)
+    assert world.status["replicas"] == 0
+    assert not any(member["ready"] for member in world.status["members"])
+    assert "To start the old members again" in world.messages
+    writes = len(world.kube.writes)
+    world.run(1)
+    assert len(world.kube.writes) == writes
+
+    accept(world)
+    world.annotate(PAUSED_ANNOTATION, "true")
+    world.run(3)
+    assert "recoveredFrom" not in world.status
+    world.annotate(PAUSED_ANNOTATION, "false")
+    run_until(world, lambda: "recoveredFrom" in world.status)
+    announced = re.findall(
+        r"/events (Reading|WaitingForConsent|Switching):", str(world.kube.writes)
+    )
+    assert announced == ["Reading", "WaitingForConsent", "Switching"]
+
+
+@pytest.mark.thorough
+def test_a_volume_that_cannot_be_read_is_never_skipped(world: World) -> None:
+    hibernate(world)
+    ask(world)
+    del world.kube.objects["pods", "shop", "demo-restore"]
+    reader = world.kube.all("pods")[subject().successor().reader(f"demo-1-{TAG}")]
+    state = {"terminated": {"exitCode": 1, "message": "bad sector"}}
+    reader["status"]["containerStatuses"] = [{"name": "backup", "state": state}]
+    message = ask(world, phase="Failed")
+    assert f"demo-1-{TAG} cannot be read: bad sector" in message
+    assert "--without MEMBER" in message
+
+    reader["status"] = {"phase": "Failed"}
+    assert "its Pod has ended" in ask(world, phase="Failed")
+    assert "demo-restore" not in world.kube.names("pods")
+
+
+@pytest.mark.thorough
+def test_a_site_recovers_with_its_own_key_and_consents_to_the_policy() -> None:
+    with closing(World(site={"name": "paris", "address": "paris.example:7000"})) as world:
+        run_until(world, lambda: "line" in world.status.get("policy", {}))
+        (line,) = yaml.safe_load(world.status["policy"]["line"])
+        others = [
+            {"name": f"s{number}", "address": f"s{number}:7000", "key": str(number) * 64}
+            for number in (1, 2, 3)
+        ]
+        prefixes = [{"prefix": "a/", "quota": "1Mi"}]
+        assert world.edit(policy={"version": 5, "sites": [line, *others], "prefixes": prefixes})
+        add_backup(world, "shared")
+        assert "several DWCPBackups" in ask(world, ",backup=shared/a,backup=other/b", "Refused")
+
+        message = ask(world, ",backup=shared/a,backup=shared/b")
+        assert message.startswith("From the backup a and b: ")
+        assert "these sites have recovered: paris, s1, s2, s3" in message
+        accept(world)
+        assert world.edit(policy={"prefixes": [{"prefix": "b/", "quota": "1Mi"}]})
+        world.run(8)
+        assert phase_of(world) == "WaitingForConsent"
+
+        accept(world)
+        run_until(world, lambda: "recoveredFrom" in world.status)
+        source = world.status["recoveredFrom"]
+        assert source["origin"]["hash"] == world.members.origin.hash().hex()
+        assert source["site"] == {
+            "key": line["key"],
+            "files": ["a", "b"],
+            "revisionMin": STEP_MIN,
+            "policyVersion": 5,
+        }
+        world.run(3)
+        assert world.status["policy"]["key"] == line["key"]
