@@ -10,7 +10,7 @@ import pytest
 
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.quorum import SIZES, down_max, liars, quorum
-from dwcp_operator.plan.history import VerifiedHistory, next_history
+from dwcp_operator.plan.history import VerifiedHistory, loss_message, next_history
 from dwcp_operator.plan.observation import Report
 from dwcp_sim.world.crypto import member_of
 from support.client.epochs import Epochs
@@ -131,3 +131,22 @@ def test_a_finding_lasts_until_a_quorum_has_the_entry_again() -> None:
     assert operator.sees([operator.report(100)]).protected == (intact,), "that may be a lie"
     assert operator.sees([operator.report(100)] * 2).went_back
     assert operator.sees([operator.report(100)] * 3) == before
+
+
+def test_the_intact_member_stops_when_the_others_reach_the_lost_entry() -> None:
+    operator = Operator()
+    names = [member.name for member in operator.chain.current.members]
+    behind = operator.sees([operator.report(99)] * 3)
+    assert f"the history of {', '.join(names[:3])} went back" in loss_message(behind, names)
+    assert f"may be on {names[3]}. " in loss_message(behind, names)
+    level = operator.sees([operator.report(100, "wrong")] * 3)
+    assert f"may be on {names[3]} (kept stopped)" in loss_message(level, names)
+
+
+@pytest.mark.parametrize("other_hash", ["", "wrong"])
+def test_only_the_same_entry_and_record_end_a_finding(other_hash: str) -> None:
+    operator = Operator()
+    operator.sees([operator.report(99)] * 3)
+    assert operator.sees([operator.report(100, other_hash)] * 4).went_back
+    assert operator.sees([operator.report(100, record_hashes={0: other_hash})] * 4).went_back
+    assert len(operator.sees([operator.report(100)] * 2).lacking) == 2

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from dwcp.wire.records import Origin
 from dwcp.wire.signing import ZERO_HASH
@@ -30,3 +31,12 @@ def test_a_backup_that_is_too_large_is_refused(
         Origin(ZERO_HASH, 0, ZERO_HASH, 1, ZERO_HASH, ZERO_HASH, 2, *sizes), SPEC
     )
     assert problem is None if sentence is None else sentence in problem
+
+
+def test_data_and_history_may_take_half_as_much_again_as_the_largest_quota() -> None:
+    largest = ClusterSpec.model_validate({"storage": {"size": "1Gi"}})
+    limit_bytes = largest.quota_bytes * 3 // 2
+    origin = Origin(ZERO_HASH, 0, ZERO_HASH, 1, ZERO_HASH, ZERO_HASH, 2, 0, limit_bytes, 0)
+    assert restore_problem(origin, SPEC) is None
+    assert "data and history" in restore_problem(replace(origin, size_bytes=limit_bytes + 1), SPEC)
+    assert "has 101 MiB" in restore_problem(replace(origin, data_bytes=100 * MIB + 1), SPEC)
