@@ -105,13 +105,13 @@ def _stored_versions(verified: Verified) -> dict[bytes, Versions]:
 
 def load_note(catalog: Catalog, name: str, shape: type[_Note]) -> _Note | None:
     """Read a small file that `save_note` wrote. None if it is missing or damaged."""
-    data = b""
+    data = bytearray()
     with suppress(BackupError, OSError, msgspec.DecodeError):
         for piece in catalog.read(name):
             data += piece
             if len(data) > TIP_BYTES_MAX:
                 return None
-        body = data[_DIGEST_BYTES:]
+        body = bytes(data[_DIGEST_BYTES:])
         if data.startswith(digest_of([body])):
             return msgspec.msgpack.decode(body, type=shape)
     return None
