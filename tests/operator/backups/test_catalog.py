@@ -8,10 +8,19 @@ from pathlib import Path
 
 import pytest
 
+from dwcp_operator.backups import storage
 from dwcp_operator.backups.catalog import Catalog
-from dwcp_operator.backups.encryption import CHUNK_BYTES, HEAD_BYTES, SEALED_BYTES, decrypt, encrypt
+from dwcp_operator.backups.encryption import (
+    CHUNK_BYTES,
+    HEAD_BYTES,
+    SEALED_BYTES,
+    decrypt,
+    encrypt,
+    read_key,
+)
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.storage import DAY_S, DirectoryStorage
+from support.backups.clock import Clock
 
 KEY = bytes(range(32))
 NOON_ON_THE_NINTH_S = 8.5 * DAY_S
@@ -130,3 +139,129 @@ def test_unplanned_full_backups_neither_push_out_earlier_days_nor_pile_up(tmp_pa
     for day in (5, 6, 7):
         kept = take(name(day), name(day, 1))
     assert kept == [name(5), name(6), name(7)]
+
+
+def test_short_chains_spare_the_longest_chain_of_each_recent_day(tmp_path: Path) -> None:
+    catalog = Catalog(DirectoryStorage(tmp_path), KEY)
+    at_noon = [name(4, number).replace("T00", "T12") for number in (1, 0)]
+    for file in (name(2), name(3), name(4), *at_noon, name(5), name(5).replace("T00", "T12")):
+        (tmp_path / file).touch()
+    shorter_or_older = [name(2), name(3), name(4)]
+    assert catalog.expired("demo", 2, 0, 9 * DAY_S, incremental=1) == shorter_or_older
+    assert catalog.expired("demo", 2, 0, 9 * DAY_S) == shorter_or_older + at_noon
+    (tmp_path / name(5, 2)).touch()
+    assert catalog.expired("demo", 2, 0, 9 * DAY_S, incremental=1) == shorter_or_older + at_noon
+
+
+@pytest.mark.parametrize(
+    ("started", "today", "keep_days", "expired"),
+    [
+        ((2, 5, 8, 14, 17), 17, 6, [2, 5]),  # one run was missed
+        ((2, 5, 8, 15, 18), 18, 6, [2]),  # a longer gap may be a jump, and counts as three days
+        ((2, 5, 8, 9, 12), 12, 3, [2]),  # a shorter gap counts as it is
+        ((2, 5, 8, 11, 14), 8, 3, [2]),  # the clock went back
+        ((2,), 30, 1, []),
+        ((), 30, 1, []),
+    ],
+)
+def test_the_age_of_a_chain_is_estimated_cautiously(
+    tmp_path: Path, started: tuple[int, ...], today: int, keep_days: int, expired: list[int]
+) -> None:
+    for day in started:
+        (tmp_path / name(day)).touch()
+    catalog = Catalog(DirectoryStorage(tmp_path), KEY)
+    now_s = (today - 1) * 24 * 3600.0
+    assert catalog.expired("demo", 1, keep_days, now_s) == list(map(name, expired))
+
+
+@pytest.mark.usefixtures("catalog")
+@pytest.mark.parametrize(
+    ("source", "files"),
+    [(name(4), [name(4)]), (name(4, 1), [name(4), name(4, 1)]), ("renamed", ["renamed"])],
+)
+def test_a_file_stands_for_its_chain_up_to_that_file(
+    tmp_path: Path, source: str, files: list[str]
+) -> None:
+    (tmp_path / source).write_bytes(b"\xff" * 32)
+    _, (chain,), is_single_file = Catalog.find(str(tmp_path / source), KEY)
+    assert {number: file.name for number, file in chain.files.items()} == dict(enumerate(files))
+    assert is_single_file
+
+
+def test_a_folder_stands_for_all_its_chains(catalog: Catalog, tmp_path: Path) -> None:
+    _, chains, is_single_file = Catalog.find(str(tmp_path), KEY)
+    assert chains == catalog.chains()
+    assert not is_single_file
+    (tmp_path / "empty").mkdir()
+    for source in (name(4, 2), name(5), "empty"):
+        with pytest.raises(BackupError, match=f"there is no backup at .*{source}$"):
+            Catalog.find(str(tmp_path / source), KEY)
+
+
+@pytest.mark.parametrize(
+    ("key", "stored"),
+    [(None, b"dat"), (None, b"date"), (None, b"dada"), (None, b"data!"), (KEY, b"data")],
+)
+def test_a_file_that_the_storage_has_changed_is_deleted(
+    tmp_path: Path, key: bytes | None, stored: bytes
+) -> None:
+    class DamagingStorage(DirectoryStorage):
+        def write(self, name: str, _pieces: Iterator[bytes]) -> None:
+            (tmp_path / name).write_bytes(stored)
+
+    (tmp_path / "download").write_bytes(b"data")
+    catalog = Catalog(DamagingStorage(tmp_path), key)
+    with pytest.raises(OSError, match="differs from what was written"):
+        catalog.add(name(2), tmp_path / "download")
+    assert not catalog.chains()
+
+
+def test_a_temporary_file_is_left_to_its_writer_for_a_day(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = Clock()
+    monkeypatch.setattr(storage, "time", clock)
+    for label, age_s in {"new": 0, "slow": 24 * 3600, "dead": 24 * 3600 + 1}.items():
+        file = tmp_path / f"{label}.dwcpbackup.1.tmp"
+        file.touch()
+        os.utime(file, (0, clock.now_s - age_s))
+    DirectoryStorage(tmp_path).write(name(2), iter([]))
+    assert {file.name.partition(".")[0] for file in tmp_path.glob("*.tmp")} == {"new", "slow"}
+
+
+def test_a_directory_lists_only_backups(tmp_path: Path) -> None:
+    for file in ("demo.anchor", "demo.dwcpbackup", "demo.tip"):
+        (tmp_path / file).touch()
+    assert [file.name for file in DirectoryStorage(tmp_path).files()] == ["demo.dwcpbackup"]
+
+
+def test_encrypted_files_keep_their_layout() -> None:
+    """Otherwise the stored backups could no longer be read."""
+    pieces = encrypt([bytes(65_536 + 1)], KEY)
+    assert list(map(len, pieces)) == [8 + 8 + 24, 65_536 + 17, 1 + 17]
+
+
+@pytest.mark.parametrize(
+    ("written_with", "read_with", "problem"),
+    [
+        (KEY, None, "give its key"),
+        (None, KEY, "needs no key"),
+        (KEY, bytes(32), "another key"),
+        (bytes(32), KEY, "another key"),
+    ],
+)
+def test_a_wrong_key_is_told_from_damage(
+    written_with: bytes | None, read_with: bytes | None, problem: str
+) -> None:
+    with pytest.raises(BackupError, match=problem):
+        list(decrypt(encrypt([bytes(100)], written_with), read_with))
+
+
+@pytest.mark.parametrize("text", ["ab" * 31, "ab" * 33, "a password"])
+def test_a_key_file_must_have_64_hex_digits(tmp_path: Path, text: str) -> None:
+    file = tmp_path / "key"
+    file.write_text(KEY.hex() + "\n")
+    assert read_key(file) == KEY
+    file.write_text(text)
+    with pytest.raises(BackupError, match="not a key of 64 hex digits"):
+        read_key(file)

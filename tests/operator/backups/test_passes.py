@@ -25,6 +25,7 @@ from dwcp_operator.local.up import dry_run
 from dwcp_operator.resource.manifest import load_manifest
 from dwcp_operator.resource.sites import PolicyOrigin
 from dwcp_runtime.progress import OnProgress, Progress, ignore_progress
+from support.backups.clock import Clock
 from support.backups.ledger import Ledger, save
 from support.cli.sites import NAMES, Site, policy_of
 
@@ -100,9 +101,21 @@ def test_a_timeout_leaves_no_unchecked_backup(tmp_path: Path) -> None:
 
 
 def test_only_as_many_slow_senders_are_dropped_as_can_lie(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(attempt, "SLOW_S_MAX", -1)
+    """A sender is slow once it is more than a minute behind 256 KiB/s."""
+    clock = Clock(now_s=7.0)
+    monkeypatch.setattr(attempt, "time", clock)
     reporter = attempt.Reporter(ignore_progress)
-    reporter.for_download("fast", 0, liars_max=1)(Progress("downloading", 2**30))
-    with pytest.raises(NotTakenError, match="too slowly"):
-        reporter.for_download("first", 0, liars_max=1)(Progress("downloading", 1))
-    reporter.for_download("second", 0, liars_max=1)(Progress("downloading", 1))
+
+    def download(sender: str, behind_s: float, liars_max: int = 2) -> None:
+        report = reporter.for_download(sender, 0, liars_max)
+        clock.sleep(1000.5 + behind_s)
+        report(Progress("downloading", int(1000.5 * 256 * 1024)))
+
+    for sender in ("first", "second"):
+        download(sender, behind_s=0)
+        download(sender, behind_s=60)
+        with pytest.raises(NotTakenError, match=f"{sender} sends too slowly"):
+            download(sender, behind_s=60.25)
+        download(sender, behind_s=61)  # nobody is dropped twice
+    download("third", behind_s=61)
+    download("third", behind_s=61, liars_max=1)

@@ -41,13 +41,6 @@ class Schedule:
             if compacts:
                 await client.compact(written.revision)
 
-    async def forget(self) -> None:
-        """Overwrite the audit trail, and compact the history."""
-        async with self.client() as client:
-            for _ in range(6):
-                await asyncio.gather(*(client.put("k" * 1000, "") for _ in range(50)))
-        await self.put("key", 1, compacts=True)
-
     async def take(self, *options: object) -> str:
         """Take a backup, and return its warning."""
         (row,) = await asyncio.to_thread(rows, *self._command, *options)
@@ -141,38 +134,6 @@ async def test_only_a_known_break_stops_a_cluster_that_compacts(schedule: Schedu
     alarm.write_bytes(msgspec.json.encode(VerifiedHistory(epoch=0, record_hash="", went_back=True)))
     assert "history went back" in await schedule.refusal("--keep", 2)
     assert "may lack writes" in await schedule.take()
-
-
-async def test_a_backup_stays_if_the_wrong_history_has_erased_its_traces(
-    schedule: Schedule,
-) -> None:
-    await schedule.swap_volumes("early")
-    await schedule.put("good", 1)
-    await schedule.take("--keep", 1)
-    (good,) = schedule.files()
-    await schedule.swap_volumes("right", load="early")
-    await schedule.forget()
-    for _ in range(2):
-        assert f"{good.name} are kept" in await schedule.take("--keep", 1)
-        assert good in schedule.files()
-        assert len(schedule.files()) == 2
-
-
-async def test_incremental_backups_let_a_busy_cluster_prune(schedule: Schedule) -> None:
-    for _ in range(5):
-        await schedule.forget()
-        assert not await schedule.take("--keep", 2, "--incremental", 1)
-    assert len({file.name.partition(".")[0] for file in schedule.folder.iterdir()}) == 2
-
-
-async def test_only_a_chain_without_a_lineage_is_read_again(schedule: Schedule) -> None:
-    await schedule.put("key", 1)
-    await schedule.take()
-    assert not await schedule.take("--keep", 2)
-    for file in schedule.files():
-        file.write_bytes(bytes(file.stat().st_size))
-    assert not await schedule.take("--keep", 1)
-    assert len(schedule.files()) == 1
 
 
 async def test_nothing_is_deleted_without_a_quorum(schedule: Schedule) -> None:

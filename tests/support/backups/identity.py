@@ -8,6 +8,7 @@ import ssl
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import cache
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from threading import Thread
@@ -23,11 +24,16 @@ AUDIENCE = "sts.amazonaws.com"
 ROLE = "arn:aws:iam::role/backups"
 
 
+@cache
+def _signing_key() -> rsa.RSAPrivateKey:
+    return rsa.generate_private_key(65537, 2048)
+
+
 class TokenService:
     """Signs tokens, and answers requests for them. `proofs` has their credentials by path."""
 
     def __init__(self) -> None:
-        self._key = rsa.generate_private_key(65537, 2048)
+        self._key = _signing_key()
         self.name = "GKE Metadata Server"
         self.proofs: dict[str, str] = {}
         self.pod_token = self._token(ISSUER, AUDIENCE)
