@@ -45,7 +45,7 @@ FOLLOWED = {
         "operator/local/recovery.py: down",
         "operator/local/control.py: up",
         "operator/local/gateway.py: up",
-        "operator/local/manifest_checks.py: down",
+        "operator/local/layout.py: down",
         "operator/local/changes.py: up",
     },
 }
@@ -99,6 +99,7 @@ NOT_FOLLOWED = {
         "gateway/auth/account_store.py: status",
         "operator/local/changes.py: status",
         "operator/local/control.py: status",
+        "operator/local/manifest_checks.py: down",
         "operator/local/recovery.py: up",
         "operator/local/upgrade.py: up",
         "operator/undo/room.py: status",

@@ -26,6 +26,7 @@ FILES = (
     "7.receipt",
     "ca.crt",
     "cluster.yaml",
+    "config.json",
     "demo.dwcpbackup",
     "proofs.json",
     "sites.yaml",
