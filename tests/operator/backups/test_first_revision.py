@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import secrets
+import time
+from datetime import UTC, datetime
+
 import pytest
 
 from dwcp_operator.backups.first_revision import (
     LATEST_REVISION,
     first_revision,
+    lowest_revision,
     revision_at,
     shared_revision,
 )
@@ -15,6 +20,11 @@ NOW_S = 1_800_000_000
 HOUR_S = 3600
 WRITES = 40_000 * HOUR_S
 """More than a cluster can write in an hour."""
+DAY_S = 24 * HOUR_S
+DAY = 4_320_000_000
+"""The revisions of a day. Sites with different releases must compute the same numbers."""
+LOWEST = 1_000_000_000_000
+HIGHEST = 90_000_000_000_000
 
 
 def survives_lua(revision: int) -> bool:
@@ -71,3 +81,44 @@ def test_all_sites_choose_one_revision_whatever_time_the_backup_claims(
     revision = shared_revision(last, written_s)
     assert first_revision(last, revision) == shared_revision(last, written_s)
     assert last + WRITES < revision < LATEST_REVISION / 2
+
+
+def test_revisions_count_the_time_since_2025() -> None:
+    assert revision_at(datetime(2025, 1, 1, tzinfo=UTC).timestamp()) == LOWEST
+    assert revision_at(datetime(2025, 1, 31, tzinfo=UTC).timestamp()) == LOWEST + 30 * DAY
+    assert revision_at(datetime(2024, 12, 31, tzinfo=UTC).timestamp()) == LOWEST - DAY
+
+
+@pytest.mark.parametrize(
+    ("last", "proposed", "is_accepted"),
+    [
+        (5, LOWEST, False),
+        (5, LOWEST + 1, True),
+        (LOWEST + 7, LOWEST + 7, False),
+        (5, HIGHEST, True),
+        (5, HIGHEST + 1, False),
+    ],
+)
+def test_a_proposal_must_be_unused_and_in_range(
+    last: int, proposed: int, *, is_accepted: bool
+) -> None:
+    assert (first_revision(last, proposed) == proposed) == is_accepted
+
+
+def test_the_random_step_is_one_to_eleven_days(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(secrets, "randbelow", lambda _limit: 0)
+    assert first_revision(5, 0) == LOWEST + DAY
+    monkeypatch.setattr(secrets, "randbelow", lambda limit: limit - 1)
+    assert first_revision(5, 0) == LOWEST + 11 * DAY - 1
+
+
+def test_sites_believe_a_backups_time_up_to_a_day_ahead(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(time, "time", lambda: NOW_S)
+    for written_s in (NOW_S - DAY_S, NOW_S + DAY_S):
+        assert shared_revision(5, written_s) == revision_at(written_s)
+    assert shared_revision(5, NOW_S + DAY_S + 1) == LOWEST + DAY
+
+
+def test_sites_start_at_least_a_day_after_their_previous_recovery() -> None:
+    assert lowest_revision(LOWEST, 0) == LOWEST + DAY
+    assert lowest_revision(LOWEST, HIGHEST) == HIGHEST

@@ -7,10 +7,16 @@ from typing import Any
 import pytest
 from msgspec.structs import asdict, replace
 
-from dwcp.wire.records import Settings
-from dwcp_operator.backups.restored_spec import NOT_IN_A_BACKUP, missing_settings, spec_of
+from dwcp.wire.records import ModePolicy, Settings
+from dwcp_operator.backups.restored_spec import (
+    NOT_IN_A_BACKUP,
+    missing_clients,
+    missing_settings,
+    spec_of,
+)
 from dwcp_operator.resource.applicability import FIELDS, KUBERNETES_ONLY
 from dwcp_operator.resource.cluster import ClusterSpec
+from dwcp_runtime.wire.volume import MIB
 from support.store.driver import GENESIS
 from support.store.sites import with_sites
 
@@ -55,3 +61,66 @@ def test_each_field_comes_back_or_is_named() -> None:
 def test_a_backup_of_sites_lacks_what_each_site_sets() -> None:
     assert "spec.logRetention" in missing_settings(with_sites(GENESIS))
     assert "spec.logRetention" not in missing_settings(GENESIS)
+
+
+def spec_with(**settings: Any) -> ClusterSpec:
+    encoded = replace(ClusterSpec().settings, **settings).encoded()
+    return spec_of(replace(GENESIS, encoded_settings=encoded))
+
+
+@pytest.mark.parametrize(
+    ("size_bytes", "text"),
+    [
+        (256 * MIB + 1, "257Mi"),
+        (1025 * MIB, "1025Mi"),
+        (2048 * MIB, "2Gi"),
+        (999_999 * MIB, "999999Mi"),
+        (1_000_000 * MIB, "977Gi"),
+        (1_000_001 * MIB, "977Gi"),
+    ],
+)
+def test_sizes_are_rounded_up_to_what_a_manifest_can_say(size_bytes: int, text: str) -> None:
+    assert spec_with(log_retention_bytes=size_bytes).log_retention == text
+
+
+def test_the_volume_has_room_for_the_quota_and_the_log() -> None:
+    assert spec_with(quota_bytes=64 * MIB).storage.size == "1Gi"
+    spec = spec_with(quota_bytes=499 * MIB + 1, log_retention_bytes=300 * MIB)
+    assert spec.quota == "500Mi"
+    assert spec.storage.size == "2300Mi"
+
+
+@pytest.mark.parametrize(
+    ("keep_ms", "age"),
+    [(60_001, "61s"), (120_000, "2m"), (5_400_000, "90m"), (7_200_000, "2h")],
+)
+def test_an_age_has_the_largest_unit_that_fits(keep_ms: int, age: str) -> None:
+    assert spec_with(keep_ms=keep_ms).compaction.age == age
+
+
+@pytest.mark.parametrize(("timeout_ms", "text"), [(1500, "1500ms"), (3000, "3s")])
+def test_a_timeout_is_in_seconds_if_that_is_exact(timeout_ms: int, text: str) -> None:
+    assert spec_with(request_timeout_ms=timeout_ms).request_timeout == text
+
+
+def test_round_trips_are_rounded_up_and_bandwidth_down() -> None:
+    policy = ModePolicy(rtt_low_us=2001, rtt_high_us=30_001, rate_bps=50_900_000)
+    thresholds = spec_with(modes=policy).modes.model_dump(by_alias=True)
+    assert thresholds == {"roundTripLowMs": 3, "roundTripHighMs": 31, "bandwidthMbps": 50}
+
+
+@pytest.mark.parametrize("trust", ["Byzantine", "Crash"])
+@pytest.mark.parametrize("mode", ["Auto", "Datacenter", "Hybrid"])
+def test_the_mode_comes_back_and_too_few_members_become_the_minimum(trust: str, mode: str) -> None:
+    replicas = 1 if trust == "Crash" else 4
+    old = ClusterSpec.model_validate({"trust": trust, "mode": mode, "replicas": replicas})
+    encoded = old.settings.encoded()
+    new = spec_of(replace(GENESIS, trust=trust, members=(), encoded_settings=encoded))
+    assert new.settings == old.settings
+    assert new.replicas == replicas
+
+
+def test_the_clients_of_sites_are_neither_restored_nor_missed() -> None:
+    record = with_sites(GENESIS)
+    assert spec_of(record).clients == ClusterSpec().clients
+    assert missing_clients(record, ClusterSpec()) == []

@@ -20,6 +20,7 @@ from dwcp_operator.kube.objects.restore_keys import MEMBER, SERVER
 from dwcp_operator.plan.observation import Source
 from dwcp_replica.node.restore_backup import RestoreError, read_source
 from dwcp_runtime.certificates import TlsFiles
+from support.backups.serving import until_listening
 from support.kube.apiserver import serving
 from support.kube.backups import mounted
 from support.kube.genesis_setup import platform_of, reconciler
@@ -44,9 +45,7 @@ async def served(tls: Path) -> AsyncIterator[tuple[int, int]]:
         serve_backup(file, ORIGIN, LOSS, "127.0.0.1", *ports, files, cluster_version=2)
     )
     try:
-        async with asyncio.timeout(10):
-            while not await is_open(ports[1]):
-                await asyncio.wait((task,), timeout=0.01)
+        await until_listening(task, ports[1])
         yield ports
     finally:
         task.cancel()
@@ -61,15 +60,6 @@ async def test_strangers_see_the_loss_without_the_names_of_documents(tmp_path: P
         http.get(f"https://127.0.0.1:{port}/loss", ssl=False) as answer,
     ):
         assert await answer.text() == LOSS.replace("'layoffs'", "(name hidden)")
-
-
-async def is_open(port: int) -> bool:
-    try:
-        _, writer = await asyncio.open_connection("127.0.0.1", port)
-    except OSError:
-        return False
-    writer.close()
-    return True
 
 
 async def download(url: str, tls: Path | None) -> bytes:

@@ -25,6 +25,7 @@ from dwcp.wire.records import Member, scope_of
 from dwcp_replica.consensus.outline import Outline
 from dwcp_replica.store.backup.documents import document_parts, witness_of
 from dwcp_replica.store.backup.state import full_parts, incremental_parts
+from dwcp_replica.store.machine import ResultMarks
 from dwcp_replica.store.member_operations import member_envelope
 from dwcp_replica.store.store import Store
 from dwcp_runtime.wire.backup import FORMAT, BackupEpochs, BackupHead, BackupPart, framed
@@ -42,7 +43,7 @@ _NOTHING = Outline(is_empty=False, checkpoint=None, body=b"", entries=(), certif
 class Ledger:
     """Four members, and the clients ann and bob. All instances have the same keys."""
 
-    def __init__(self, **genesis: Any) -> None:
+    def __init__(self, results: ResultMarks | None = None, **genesis: Any) -> None:
         members = Members(others=("ann", "bob"))
         members.genesis = replace(members.genesis, **genesis)
         self._genesis = members.signed_genesis()
@@ -51,7 +52,8 @@ class Ledger:
         self.hash = members.genesis.hash()
         self.certified: list[CertifiedRecord] = []
         self.entries: list[Entry] = []
-        self.store = Store(self.record, records=MemoryRecords())
+        self.clock_error_ms = 0
+        self.store = Store(self.record, records=MemoryRecords(), results=results)
         self.store.on_error(reraise)
         self._sequences = {"ann": 0, "bob": 0}
         for name in self._sequences:
@@ -124,7 +126,7 @@ class Ledger:
 
     def _append(self, envelopes: tuple[Envelope, ...], switch: AdminSwitch | None = None) -> None:
         index = len(self.entries) + 1
-        batch = Batch(index, envelopes, switch, WALL_MS + 1000 * index)
+        batch = Batch(index, envelopes, switch, WALL_MS + 1000 * index + self.clock_error_ms)
         body = msgspec.msgpack.encode(batch)
         previous_hash = self.entries[-1].header.hash() if self.entries else self.record.start_hash
         header = EntryHeader(
