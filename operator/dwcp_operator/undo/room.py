@@ -23,6 +23,7 @@ from dwcp.net.http import open_session
 from dwcp.net.member_client import ask_statuses, clients_of, is_quorum
 from dwcp.wire.constants import RECORD_OVERHEAD_BYTES, TOMBSTONE_BYTES
 from dwcp.wire.quorum import liars
+from dwcp.wire.records import EpochRecord
 from dwcp.wire.sites import sites_of
 from dwcp.wire.status import RoomView
 from dwcp_operator.admin.directory import Warn
@@ -96,7 +97,8 @@ async def require_room(client: Client, plan: Plan, warn: Warn) -> bool:
         shortages = []
         lasting = []
         for member_revision, room in reports:
-            if shortage := next(_shortages(client, demand, room, revision), None):
+            found = shortages_of(client.record, client.public_key, demand, room, revision)
+            if shortage := next(found, None):
                 shortages.append(shortage)
                 if member_revision >= revision and not room.is_freeing:
                     lasting.append(shortage)
@@ -156,13 +158,15 @@ async def _ask_members(client: Client) -> list[tuple[int, RoomView]]:
     return [(status.revision, status.room) for status in statuses.values() if status.room]
 
 
-def _shortages(client: Client, demand: Demand, room: RoomView, revision: int) -> Iterator[str]:
+def shortages_of(
+    record: EpochRecord, client_key: bytes, demand: Demand, room: RoomView, revision: int
+) -> Iterator[str]:
     """Describe each limit that the undo would exceed, and what to do about it."""
     if room.is_blocked:
         yield "an alarm or a lack of disk space stops all puts: see `dwcp status`"
-    sites = sites_of(client.record)
+    sites = sites_of(record)
     if sites is None:
-        yield from _store_shortages(client, demand, room.store_bytes or 0, revision)
+        yield from _store_shortages(record, demand, room.store_bytes or 0, revision)
         return
     for prefix, free_bytes in zip(demand.prefixes, room.prefix_bytes, strict=False):
         needed_bytes = demand.data_bytes.get(prefix)
@@ -171,7 +175,7 @@ def _shortages(client: Client, demand: Demand, room: RoomView, revision: int) ->
                 f"the prefix {prefix.decode()!r} lacks {_size(needed_bytes - free_bytes)} for the "
                 "values. Delete other keys there, or raise its quota in the policy"
             )
-    our_site = dict(sites.keys_with_sites()).get(client.public_key)
+    our_site = dict(sites.keys_with_sites()).get(client_key)
     for site, free_bytes in zip(sites.policy.sites, room.site_bytes, strict=False):
         allowed_bytes = max(0, free_bytes) * SITE_PERCENT_MAX // 100
         if site.name == our_site and demand.written_bytes > allowed_bytes:
@@ -183,11 +187,11 @@ def _shortages(client: Client, demand: Demand, room: RoomView, revision: int) ->
 
 
 def _store_shortages(
-    client: Client, demand: Demand, free_bytes: int, revision: int
+    record: EpochRecord, demand: Demand, free_bytes: int, revision: int
 ) -> Iterator[str]:
     needed_bytes = demand.data_bytes[b""]
     advice = "Delete other keys, or raise spec.quota"
-    if client.record.settings.has_retention:
+    if record.settings.has_retention:
         needed_bytes = demand.written_bytes
         advice = (
             "Raise spec.quota. Or, as the command does not need the history, an administrator can "
