@@ -99,3 +99,15 @@ def test_a_manifest_can_wait_for_its_volumes() -> None:
     assert isinstance(doubt, Doubt)
     assert "is ignored" not in doubt.message
     assert decide(waiting, [WHOLE]) == Start(OLD)
+
+
+def test_the_message_counts_clusters_and_volumes() -> None:
+    mixed = replace(WHOLE, members=tuple(named(*range(10))), copies=named(5, 6, 7))
+    unknown = Retained(cluster_id=OTHER, originals=named(0))
+    assert "because an earlier cluster had this name" in decide(NEW, [mixed]).message
+    message = decide(NEW, [mixed, unknown]).message
+    assert "because 2 earlier clusters had this name" in message
+    assert "aaaaaaaa: 4 original, 3 copied, 3 missing." in message
+    assert "bbbbbbbb: 1 original, 0 copied." in message
+    assert "have been restored yet" in decide(replace(NEW, answer="wait"), []).message
+    assert decide(replace(NEW, answer="yes"), []) == Start()

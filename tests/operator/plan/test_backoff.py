@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp_operator.plan.backoff import restart_delay_ms
+from dwcp_operator.plan.backoff import disk_cause, restart_delay_ms
 
 
 @pytest.mark.parametrize(
@@ -26,3 +26,9 @@ def test_exit_code_78_prevents_a_restart(attempts: int) -> None:
 def test_negative_attempts_are_refused() -> None:
     with pytest.raises(AssertionError, match="count"):
         restart_delay_ms(-1, None)
+
+
+def test_a_cause_is_the_start_of_the_last_detail_in_the_log() -> None:
+    log = "\n".join(f'"disk-failed", "detail": "{letter * 700}"' for letter in "abc")
+    assert disk_cause(log).text == f"its disk has failed: {'c' * 600}"
+    assert disk_cause(f'{log}\n"event": "fault"') is None

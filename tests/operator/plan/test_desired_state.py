@@ -207,3 +207,11 @@ def test_the_maintenance_window_comes_from_the_resource() -> None:
     assert desired(wanted, target, 2 * hour_ms).rolling.opens_in_ms == 0
     assert desired(wanted, target, 3 * hour_ms).rolling.opens_in_ms == 23 * hour_ms
     assert desired(cluster(), target, 0).rolling.opens_in_ms == 0
+
+
+def test_the_planner_gets_the_size_and_the_minute_of_the_window() -> None:
+    window = {"start": "01:45", "durationMinutes": 60}
+    wanted = cluster(storage={"size": "2Gi"}, upgrade={"window": window})
+    at_midnight = desired(wanted, rollout(wanted, None), now_ms=0)
+    assert at_midnight.volume_bytes == 2 * 2**30
+    assert at_midnight.rolling.opens_in_ms == 105 * 60_000

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 from typing import Any
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -34,8 +35,11 @@ def at_paris(
         standing = dataclasses.replace(
             standing, genesis=talk.genesis.hash(), record=talk.record, is_founded=True
         )
-    notice = Notice(cluster="talk", wall_ms=NOW_MS, policy=replace(wanted))
-    heard = {talk.key(name).public_key: Heard(replace(notice, **sites[name])) for name in sites}
+    notice = Notice(cluster="talk", wall_ms=NOW_MS, policy=wanted)
+    heard = {}
+    for name, fields in sites.items():
+        sent = msgspec.msgpack.encode(replace(notice, **fields))
+        heard[talk.key(name).public_key] = Heard(msgspec.msgpack.decode(sent, type=Notice))
     return Notices(standing, heard, NOW_MS, NOW_MS, talk.verifier)
 
 
@@ -113,3 +117,14 @@ def test_the_members_of_a_new_site_count_towards_the_quorum(talk: SitesConversat
     notices = at_paris(talk, talk.policy(2, (*SITES, "lima")))
     names = [member.name for member in talk.record.members]
     assert [count for count in range(5) if notices.keeps_quorum(names[:count])] == [3, 4]
+
+
+@pytest.mark.parametrize(("witnesses", "is_enough"), [(1, False), (2, False), (3, True)])
+def test_more_than_f_sites_must_name_the_cluster_to_join(
+    talk: SitesConversation, witnesses: int, is_enough: bool
+) -> None:
+    others = [f"site{number}" for number in range(6)]
+    named = {"genesis": b"g" * 32, "configuration": b"c" * 32}
+    policy = talk.policy(2, ("paris", *others))
+    notices = at_paris(talk, policy, is_founded=False, **dict.fromkeys(others[:witnesses], named))
+    assert (notices.anchor() is not None) == is_enough

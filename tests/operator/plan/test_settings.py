@@ -11,7 +11,7 @@ from dwcp.wire.records import ADDED_IN, ModePolicy, Settings
 from dwcp.wire.sites import founding_record
 from dwcp_operator.plan.differences import setting_changes
 from dwcp_operator.plan.observation import MemberObserved
-from dwcp_operator.plan.settings import settings_of
+from dwcp_operator.plan.settings import protocol_for, settings_of
 from dwcp_operator.resource.cluster import ClusterSpec
 from dwcp_operator.resource.sites import SharedPolicy
 from support.store.driver import GENESIS
@@ -86,3 +86,12 @@ def test_the_operator_orders_a_setting_only_from_its_cluster_version_on(
         settings_of(wanted, replace(GENESIS, version=version), ()) for version in (1, 2)
     )
     assert list(setting_changes(before, after)) == ["history 1000 revisions"]
+
+
+def test_only_a_new_fixed_mode_changes_the_protocol() -> None:
+    raft = Settings(modes=ModePolicy(first="Datacenter"))
+    fallen_back = replace(GENESIS, protocol="pbft", encoded_settings=raft.encoded())
+    auto = Settings(modes=ModePolicy(detect=True, first="Datacenter"))
+    assert protocol_for(fallen_back, raft) == "pbft"
+    assert protocol_for(fallen_back, auto) == "pbft"
+    assert protocol_for(fallen_back, Settings(modes=ModePolicy(first="Hybrid"))) == "raft"
