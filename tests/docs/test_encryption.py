@@ -84,10 +84,13 @@ def follow_the_guide(recipe: ModuleType, directory: Path) -> None:
         client.put(KEY, with_old_secret, lease=lease.id)
         recipe.CIPHERS[2] = Aead(secrets.token_bytes(Aead.KEY_SIZE))
         names["CURRENT"] = 2
+        unencrypted_key = b"private/a"  # the loop reaches it before KEY
+        client.put(unencrypted_key, b"plain")
         exec(ROTATION, names)
         del recipe.CIPHERS[1]
 
-        (rotated,) = client.get(prefix="private/")
+        skipped, rotated = client.get(prefix="private/")
+        assert skipped.value == b"plain"
         assert recipe.decrypt(KEY, rotated.value) == PASSWORD
         assert rotated.lease == lease.id
         with pytest.raises(CryptoError):
