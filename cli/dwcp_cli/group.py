@@ -209,6 +209,10 @@ def _similar(word: str, paths: list[str]) -> list[str]:
     if word == "delete":
         return ["del"]  # more likely than `doc delete`
     same_name = [path for path in paths if word in (_last_word(path), path.replace(" ", "-"))]
+    if word == "import" and "load" in paths:
+        return ["load", *same_name]
+    if word == "export" and "load" in paths:
+        return ["get --prefix -o json", *same_name]
     if same_name:
         return same_name
     top_level = [path for path in paths if " " not in path]

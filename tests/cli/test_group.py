@@ -73,6 +73,7 @@ def test_without_a_checkout_the_error_says_how_to_get_one(
     [
         ("stauts", "status"),
         ("delete", "del"),
+        ("import", "load"),
         ("verify-chain", "admin verify-chain"),
         ("gateway-user", "gateway user"),
         ("predikt", "links predict"),
@@ -85,6 +86,12 @@ def test_a_misspelled_command_gets_a_suggestion(typed: str, meant: str) -> None:
     result = CliRunner().invoke(dwcp, typed.split())
     assert result.exit_code == 2
     assert f"Did you mean '{meant}'?" in result.stderr
+
+
+def test_export_suggests_the_command_that_exports_keys() -> None:
+    result = CliRunner().invoke(dwcp, ["export"])
+    assert "'get --prefix -o json'" in result.stderr
+    assert "'backup export'" in result.stderr
 
 
 def test_an_option_before_a_subcommand_is_not_ignored() -> None:
