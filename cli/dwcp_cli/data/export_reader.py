@@ -29,7 +29,7 @@ from dwcp_runtime.progress import OnProgress, Progress
 ENTRY_BYTES_MAX: Final = 3 * MAX_ENVELOPE_BYTES
 """Enough for the largest key and value in base64, even if a tool has escaped each slash."""
 _NOT_WHITESPACE: Final = re.compile(r"[^ \t\r\n]")
-_ADVICE: Final = "Use the complete output of one `get` command with `-o json`"
+_ADVICE: Final = 'The file must be one complete object {"kvs": [...]}, as `get -o json` prints it'
 
 
 class BadExportError(Exception):
