@@ -346,6 +346,7 @@ def test_every_command_says_the_same_without_a_cluster() -> None:
     for name in ("anchor.json", "proofs.json", "7.receipt"):
         Path(name).touch()
     Path("transfer.txt").write_text("\nget a\n")
+    Path("config.json").write_text('{"kvs": []}')
     message = (
         "Error: no cluster in gone: create one with `dwcp up --create --data gone`, or name the "
         "right directory\n"
