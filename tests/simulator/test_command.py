@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 
 import pytest
 from click.testing import CliRunner, Result
@@ -24,7 +25,8 @@ def run(*words: str) -> Result:
 def replay_line(result: Result) -> list[str]:
     """The words of the last command that a failure printed."""
     lines = [line for line in result.stderr.splitlines() if line.startswith("replay: dwcp sim ")]
-    return lines[-1].split("#")[0].removeprefix("replay: dwcp sim ").split()
+    command, _, _comment = lines[-1].partition("#")
+    return command.removeprefix("replay: dwcp sim ").split()
 
 
 @pytest.mark.thorough
@@ -77,7 +79,7 @@ def test_parts_of_a_run_can_be_left_out() -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "says"),
+    ("words", "advice"),
     [
         (["--faults", "99"], "--faults takes numbers"),
         (["--liars", "0"], "pairs like"),
@@ -88,10 +90,10 @@ def test_parts_of_a_run_can_be_left_out() -> None:
         ),
     ],
 )
-def test_invalid_faults_and_liars_are_refused_with_advice(words: list[str], says: str) -> None:
+def test_invalid_faults_and_liars_are_refused_with_advice(words: list[str], advice: str) -> None:
     result = run("--seed", "1", *words)
     assert result.exit_code == 2
-    assert says in " ".join(result.stderr.split())
+    assert advice in " ".join(result.stderr.split())
 
 
 @pytest.mark.slow
@@ -137,15 +139,16 @@ def test_short_runs_have_one_fault_and_can_be_replayed() -> None:
     result = run("campaign", *ONE_RUN, "--seed", "20", "--short", "-o", "json")
     summary = json.loads(result.stdout)
     assert result.exit_code == 0
-    assert (
-        summary["with_crash_or_view_change"] == summary["runs"] == sum(summary["by_fault"].values())
-    )
+    assert summary["with_crash_or_view_change"] == summary["runs"]
+    assert sum(summary["by_fault"].values()) == summary["runs"]
     assert summary["by_liar"] == {}
+
     with planted(PLANTED["skipped-fsync"]):
         result = run("campaign", *ONE_RUN, "--seed", "20", "--short", "-o", "json")
         assert result.exit_code == 1
         assert "--replicas 4 --protocol pbft --faults 0 --liars none" in result.stderr
         assert run(*replay_line(result)).exit_code == 1
+
     refused = run("campaign", "--short", "--replicas", "7")
     assert refused.exit_code == 2
     assert "--short can only be combined with" in refused.stderr
@@ -168,12 +171,8 @@ def test_an_unknown_planted_bug_is_refused() -> None:
 
 @pytest.mark.slow
 def test_a_bug_that_is_not_caught_fails_the_command(monkeypatch: pytest.MonkeyPatch) -> None:
-    harmless = PLANTED["quorum-2f"]
-    monkeypatch.setitem(
-        PLANTED,
-        "quorum-2f",
-        type(harmless)(harmless.name, harmless.description, lambda _: None, harmless.setting, 2),
-    )
+    harmless = replace(PLANTED["quorum-2f"], plant=lambda _patches: None, seeds_max=2)
+    monkeypatch.setitem(PLANTED, "quorum-2f", harmless)
     result = run("planted", *ALL_SEEDS, "--only", "quorum-2f")
     assert result.exit_code == 1
     assert "NOT CAUGHT" in result.stdout
@@ -188,6 +187,7 @@ def test_an_exploration_prints_its_limits_and_its_counts() -> None:
     assert result_json["complete"]
     assert result_json["bound"]["states_max"] == 500
     assert result_json["epochs"] == 2
+
     text = run("explore", "slot", "--depth", "2").stdout
     assert "bound 1000000 states, 2 steps, 0 disturbances: all within the bound" in text
 

@@ -51,7 +51,7 @@ DIRECTED = {
         setting_of(
             {5: "short-seal", 6: "equivocating-seal"},
             Cut((0, 1), 240, 300, inbound=False),
-            *(Lose(m, 1, 900, "Bodies") for m in (0, 2)),
+            *(Lose(member, 1, 900, "Bodies") for member in (0, 2)),
             SendPanics((0, 1, 2), 250),
             Cut((2, 3), 690, 200, inbound=False),
             SendPanics((2, 3, 4), 700),
@@ -62,7 +62,7 @@ DIRECTED = {
         setting_of(
             {5: "short-seal", 6: "equivocating-leader"},
             Cut((0, 1), 240, 300, inbound=False),
-            *(Lose(m, 1, 900, "Bodies") for m in (0, 2)),
+            *(Lose(member, 1, 900, "Bodies") for member in (0, 2)),
             SendPanics((0, 1, 2), 250),
             Switch("raft", 1000),
             raft=True,
@@ -73,7 +73,7 @@ DIRECTED = {
     "checkpoints": Directed(
         setting_of(
             {5: "corrupt-digest", 6: "lying-state"},
-            *(Lose(m, 1, 400, "CheckpointVote") for m in (0, 1, 2)),
+            *(Lose(member, 1, 400, "CheckpointVote") for member in (0, 1, 2)),
             Crash(4, 150, 1100),
             Refresh(250),
             Refresh(650),

@@ -21,7 +21,8 @@ from dwcp_sim.world import limits
 def test_every_event_in_the_source_is_found() -> None:
     called: set[str] = set()
     roots = [Path(package.__file__).parent for package in (dwcp_replica, dwcp_sim)]
-    for path in (path for root in roots for path in root.rglob("*.py")):
+    paths = [path for root in roots for path in root.rglob("*.py")]
+    for path in paths:
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.Call) and getattr(node.func, "id", "") == "sometimes":
                 (name,) = node.args

@@ -128,7 +128,10 @@ def test_every_lie_and_fault_is_drawn_and_never_too_many_are_faulty() -> None:
     assert {lie for scenario in scenarios for lie in scenario.liars.values()} == set(LIARS)
     assert {scenario.n for scenario in scenarios} == {1, *range(3, 14)}
     assert all(scenario.is_tolerated for scenario in scenarios)
-    assert {(6, 1, 2), (9, 2, 3)} <= {(s.n, len(s.liars), len(s.faulty)) for s in scenarios}
+    # Clusters of 6 and 9 tolerate one more faulty member than they tolerate liars.
+    counts = {(scenario.n, len(scenario.liars), len(scenario.faulty)) for scenario in scenarios}
+    assert {(6, 1, 2), (9, 2, 3)} <= counts
+
     kinds = {type(fault) for scenario in scenarios for fault in scenario.faults}
     assert kinds == {
         *(Crash, Stop, Cut, Flap, Interrupt, Slow, Hang, FillDisk, Lose, DamageLog, LoseVolume),
@@ -145,12 +148,21 @@ def test_every_lie_and_fault_is_drawn_and_never_too_many_are_faulty() -> None:
         ("raft", "Byzantine"),
         ("raft", "Crash"),
     }
-    trusting = [scenario for scenario in scenarios if scenario.trust == "Crash"]
-    assert not any(scenario.liars for scenario in trusting)
-    assert all(len(scenario.faulty) <= (scenario.n - 1) // 2 for scenario in trusting)
-    ends = {type(fault) for scenario in trusting for fault in scenario.faults}
-    assert RotateAdminKey in ends
-    assert ends >= {DamageLog, LoseVolume, Refresh, Replace, Resize, Switch, SendPanics}
+
+    with_crash_trust = [scenario for scenario in scenarios if scenario.trust == "Crash"]
+    assert not any(scenario.liars for scenario in with_crash_trust)
+    assert all(len(scenario.faulty) <= (scenario.n - 1) // 2 for scenario in with_crash_trust)
+    crash_trust_kinds = {type(fault) for scenario in with_crash_trust for fault in scenario.faults}
+    assert RotateAdminKey in crash_trust_kinds
+    assert crash_trust_kinds >= {
+        DamageLog,
+        LoseVolume,
+        Refresh,
+        Replace,
+        Resize,
+        Switch,
+        SendPanics,
+    }
 
 
 def test_leaving_a_fault_out_changes_no_other_choice() -> None:
@@ -204,7 +216,8 @@ def test_clusters_with_crash_trust_answer_every_operation(n: int) -> None:
     assert len(scenarios) == 5
     for scenario in scenarios:
         report = Simulation(scenario).run()
-        assert (report.trust, report.operations) == ("Crash", 20)
+        assert report.trust == "Crash"
+        assert report.operations == 20
 
 
 def test_a_client_names_the_member_that_answers_wrongly() -> None:
@@ -218,14 +231,12 @@ def test_a_client_names_the_member_that_answers_wrongly() -> None:
     ("lie", "protocol"), [("equivocate", "pbft"), ("equivocating-leader", "raft")]
 )
 def test_an_equivocator_is_convicted_and_nobody_else(lie: str, protocol: Protocol) -> None:
-    simulations = [run_with_liars(lie, 4, seed, protocol)[1] for seed in (7, 27, 29)]
-    convicted = {
-        proof.member
-        for simulation in simulations
-        for host in simulation.hosts
-        if host.honest
-        for proof in host.core.status().evidence
-    }
+    convicted: set[int] = set()
+    for seed in (7, 27, 29):
+        _, simulation = run_with_liars(lie, 4, seed, protocol)
+        for host in simulation.hosts:
+            if host.honest:
+                convicted.update(proof.member for proof in host.core.status().evidence)
     assert convicted == {0}
 
 
@@ -253,8 +264,7 @@ def test_a_member_without_its_volume_does_not_come_back() -> None:
 
 @pytest.mark.slow
 def test_a_campaign_is_written_between_its_marks() -> None:
-    counts: list[int] = []
-    summary = campaign(5, lambda count: counts.append(count) or count == 3, lambda _: None)  # type: ignore[func-returns-value]
+    summary = campaign(5, lambda runs: runs == 3, lambda _failure: None)
     begin, end = marks("campaign")
     page = write_summary(f"a\n{begin}\nold\n{end}\nb\n", summary, 6.0, "abc1234")
     assert "3 runs in 6 s (30 a minute), 0 violations, first seed 5, at commit abc1234" in page

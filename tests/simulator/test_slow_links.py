@@ -23,9 +23,14 @@ from dwcp_sim.world.host import Host
 from dwcp_sim.world.network import Link
 
 MB = 1_000_000
+BYTES_PER_MS_PER_MBIT = 125
 TIMEOUT_MS = 2000
 LOSSY_BYTES_PER_MS = 45
 LINKS = pytest.mark.parametrize(("mbit", "rtt_ms"), [(10, 2), (10, 100), (50, 2), (50, 100)])
+
+
+def transfer_ms(size_bytes: int, mbit: int) -> float:
+    return size_bytes / (mbit * BYTES_PER_MS_PER_MBIT)
 
 
 class Cluster:
@@ -40,7 +45,8 @@ class Cluster:
             watching=False,
         )
         self.run = Simulation(scenario)
-        self.world, self.hosts = self.run.world, self.run.hosts
+        self.world = self.run.world
+        self.hosts = self.run.hosts
         self.world.narrow = True
         self.world.steps_max = 10**6
         self.links: list[Link] = []
@@ -57,10 +63,11 @@ class Cluster:
         """Limit all that each of these members receives, or sends."""
         self.world.link = Link(rtt_ms // 2, rtt_ms // 2)
         for host in hosts:
-            self.links.append(replace(self.world.link, bytes_per_ms=mbit * 125))
+            link = replace(self.world.link, bytes_per_ms=mbit * BYTES_PER_MS_PER_MBIT)
+            self.links.append(link)
             for peer in host.peers:
                 pair = (host.name, peer.name) if is_uplink else (peer.name, host.name)
-                self.world.links[pair] = self.links[-1]
+                self.world.links[pair] = link
 
     def lose_packets(self) -> None:
         """Give each connection the rate of CUBIC at 150 ms and 3% loss."""
@@ -94,12 +101,14 @@ class Cluster:
             self.submit(hosts, 1, PutRequest(b"%d" % self.puts, bytes([self.puts]) * size))
 
     def executed(self, host: Host) -> int:
+        """The number of puts that a member has executed, or -1 while it fetches the state."""
         return -1 if host.store.is_fetching_state else host.store.key_store.keys.revision - 1
 
     def wait(self, time_ms: int) -> None:
         self.world.run(self.world.now_ms + time_ms, lambda: False)
 
     def until(self, done: Callable[[], bool]) -> int:
+        """Let time pass until `done()`, and return how many ms that took."""
         began_ms = self.world.now_ms
         assert self.world.run(began_ms + self.patience_ms, done), self.run.describe_stall()
         return self.world.now_ms - began_ms
@@ -110,14 +119,14 @@ class Cluster:
     def check(self, needed_ms: float, needed_bytes: int) -> None:
         """All puts arrive in twice the time and 1.5 times the bytes, and the leader stays."""
         running = [host for host in self.hosts if host.up]
-        time = self.until_executed(running) / needed_ms
+        time_ratio = self.until_executed(running) / needed_ms
         self.wait(2 * TIMEOUT_MS)  # copies may still be in the queues
-        size = sum(link.carried_bytes for link in self.links) / needed_bytes
-        print(f"{time:.2f} times the time, {size:.2f} times the bytes")
+        bytes_ratio = sum(link.carried_bytes for link in self.links) / needed_bytes
+        print(f"{time_ratio:.2f} times the time, {bytes_ratio:.2f} times the bytes")
         assert {host.core.view for host in running} == {1}
         assert all(host.core.takes_part for host in running)
-        assert time <= 2
-        assert 1 <= size <= 1.5
+        assert time_ratio <= 2
+        assert 1 <= bytes_ratio <= 1.5
 
 
 @pytest.fixture(params=["pbft", "raft"])
@@ -129,7 +138,7 @@ def cluster(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
 def test_a_body_travels_once_although_it_takes_longer_than_the_timeout(cluster: Cluster) -> None:
     cluster.narrow(cluster.hosts, 2, 100)
     cluster.put(cluster.hosts, 1)
-    cluster.check(4000, 3 * MB)
+    cluster.check(transfer_ms(MB, mbit=2), 3 * MB)
 
 
 @pytest.mark.thorough
@@ -164,6 +173,7 @@ def test_a_member_catches_up_once_on_lossy_links(
     cluster.put(cluster.hosts[:1], count)
     cluster.until_executed(cluster.hosts[:3])
     cluster.wait(100)
+
     cluster.hosts[3].start()
     cluster.lose_packets()
     cluster.wait(8000)
@@ -177,7 +187,7 @@ def test_a_member_catches_up_once_on_lossy_links(
 def test_the_leader_fetches_a_large_request_from_a_backup(cluster: Cluster, backup: int) -> None:
     cluster.narrow(cluster.hosts, 2, 100)
     cluster.put([cluster.hosts[backup]], 1)
-    cluster.check(8000, 4 * MB)
+    cluster.check(2 * transfer_ms(MB, mbit=2), 4 * MB)
 
 
 @pytest.mark.slow
@@ -186,7 +196,8 @@ def test_the_leader_fetches_a_large_request_from_a_backup(cluster: Cluster, back
 def test_a_burst(cluster: Cluster, mbit: int, rtt_ms: int, is_uplink: bool) -> None:
     cluster.narrow(cluster.hosts, mbit, rtt_ms, is_uplink=is_uplink)
     cluster.put(cluster.hosts, 16)
-    cluster.check((48 if is_uplink else 16) * 8000 / mbit, 48 * MB)
+    bottleneck_bytes = 48 * MB if is_uplink else 16 * MB  # an uplink carries all three copies
+    cluster.check(transfer_ms(bottleneck_bytes, mbit), 48 * MB)
 
 
 @pytest.mark.slow
@@ -202,12 +213,13 @@ def test_a_new_member_catches_up(
     cluster.put(cluster.hosts[:1], 16)
     cluster.until_executed(cluster.hosts[:3])
     cluster.wait(100)
+
     if source == "history":
         cluster.run.admin.replace(cluster.hosts[3].identity, cluster.run.start_newcomer().member)
     else:
         cluster.hosts[3].start()
     cluster.narrow(cluster.hosts[-1:], mbit, rtt_ms)
-    cluster.check(16 * 8000 / mbit, 16 * MB)
+    cluster.check(transfer_ms(16 * MB, mbit), 16 * MB)
     assert bool(cluster.run.checker.transfers) == (source == "state")
 
 
@@ -231,7 +243,7 @@ def test_one_slow_member_delays_nobody_else(cluster: Cluster) -> None:
     cluster.narrow(cluster.hosts[3:], 10, 20)
     cluster.put(cluster.hosts, 16)
     assert cluster.until_executed(cluster.hosts[:3]) < TIMEOUT_MS
-    cluster.check(12_800, 16 * MB)
+    cluster.check(transfer_ms(16 * MB, mbit=10), 16 * MB)
 
 
 @pytest.mark.slow
@@ -239,7 +251,7 @@ def test_fast_members_wait_for_a_slow_one_that_the_quorum_needs(cluster: Cluster
     cluster.hosts[2].crash()
     cluster.narrow(cluster.hosts[3:], 2, 20)
     cluster.put(cluster.hosts, 8)
-    cluster.check(32_000, 8 * MB)
+    cluster.check(transfer_ms(8 * MB, mbit=2), 8 * MB)
 
 
 @pytest.mark.slow
@@ -249,7 +261,7 @@ def test_a_body_is_sent_again_after_its_connection_broke(cluster: Cluster) -> No
     cluster.wait(1000)
     for connection in cluster.hosts[0].outbound.values():
         connection.close()
-    cluster.check(4000, 3 * MB)
+    cluster.check(transfer_ms(MB, mbit=2), 3 * MB)
 
 
 @pytest.mark.slow
@@ -263,7 +275,7 @@ def test_a_burst_outlives_its_leader(cluster: Cluster, event: str) -> None:
         cluster.hosts[0].crash()
     else:
         cluster.run.admin.refresh()
-    assert cluster.until_executed(cluster.hosts[1:]) < 2 * 12_800
+    assert cluster.until_executed(cluster.hosts[1:]) < 2 * transfer_ms(8 * MB, mbit=5)
     assert sum(link.carried_bytes for link in cluster.links) < 1.5 * 24 * MB
 
 
@@ -280,6 +292,7 @@ def test_a_leader_that_trickles_gains_a_bounded_time(
     for second in range(90):
         junk = Bodies((bytes([second]) * 150_000,))
         cluster.world.after(1000 * second, leader._send, Outbound(EVERYONE, junk))
+
     cluster.put(backups, 1, size=10)
     led_ms = cluster.until(lambda: all(host.core.view > 1 for host in backups))
     assert gain_ms < led_ms < gain_ms + timeouts * TIMEOUT_MS
@@ -303,10 +316,12 @@ def test_the_leader_stays_although_small_requests_wait_behind_megabytes(
             cluster.run.admin.replace(last.identity, cluster.run.start_newcomer().member)
         else:
             last.start()
+
     cluster.narrow(cluster.hosts, 10, 2, is_uplink=True)
     end_ms = cluster.world.now_ms + 20_000
     while cluster.world.now_ms < end_ms:
-        cluster.put(first[:1], int(beside == "burst"))
+        if beside == "burst":
+            cluster.put(first[:1], 1)
         cluster.put(first, 1, size=10)
         cluster.until_executed(first)
         cluster.wait(100)

@@ -71,7 +71,9 @@ class Summary:
         _count(self.by_protocol, [f"{scenario.protocol} {scenario.trust}"])
         _count(self.by_replicas, [str(scenario.n)])
         _count(self.by_liar, scenario.liars.values())
-        _count(self.by_fault, [getattr(f, "action", type(f).__name__) for f in scenario.faults])
+        for fault in scenario.faults:
+            kind = getattr(fault, "action", type(fault).__name__)
+            _count(self.by_fault, [kind])
 
     def add(self, scenario: Scenario, report: Report) -> None:
         """Count a successful run."""
@@ -116,15 +118,17 @@ def attempt(scenario: Scenario) -> Report | str:
             return simulate_answers(scenario)
         if scenario.sites and scenario.sites.is_contest:
             return Contest(scenario).run()
-        return (SitesSimulation if scenario.sites else Simulation)(scenario).run()
-    except FAILURES as broken:
-        return f"{type(broken).__name__}: {broken}"
+        if scenario.sites:
+            return SitesSimulation(scenario).run()
+        return Simulation(scenario).run()
+    except FAILURES as error:
+        return f"{type(error).__name__}: {error}"
 
 
 def campaign(
     first_seed: int,
-    enough: Callable[[int], bool],
-    failed: Callable[[FailedRun], None],
+    is_enough: Callable[[int], bool],
+    on_failure: Callable[[FailedRun], None],
     n: int | None = None,
     operations: int = 20,
     protocol: Protocol | None = None,
@@ -133,7 +137,7 @@ def campaign(
     sites: bool = False,
     answers: bool = False,
 ) -> Summary:
-    """Simulate runs from `first_seed` on until `enough(number of runs)` returns True.
+    """Simulate runs from `first_seed` on until `is_enough(number of runs)` returns True.
 
     With `brief`, all runs are those of `scenario.short`, and the other arguments are ignored.
     With `sites`, all runs have sites. With `answers`, all have a hostile client.
@@ -144,7 +148,7 @@ def campaign(
         protocol = "pbft"
     summary = Summary(first_seed)
     scenario_of = scenarios(sites=sites, answers=answers)
-    while not enough(summary.runs):
+    while not is_enough(summary.runs):
         seed = first_seed + summary.runs
         scenario = short(seed) if brief else scenario_of(seed, n, operations, protocol)
         summary.begin(scenario)
@@ -156,14 +160,14 @@ def campaign(
         summary.violations += 1
         failure = FailedRun(seed, result[:2000], replay(scenario, n, protocol))
         summary.failures.append(failure)
-        failed(failure)
+        on_failure(failure)
     return summary
 
 
 def replay(scenario: Scenario, n: int | None = None, protocol: Protocol | None = None) -> str:
     """The command that repeats this run, with all differences from the seed's own scenario."""
     scenario_of = scenarios(sites=scenario.sites is not None, answers=scenario.answers is not None)
-    own = scenario_of(scenario.seed, n, scenario.operations, protocol)
+    original = scenario_of(scenario.seed, n, scenario.operations, protocol)
     words = [f"dwcp sim --seed {scenario.seed} --operations {scenario.operations}"]
     if scenario.sites:
         words.append("--sites")
@@ -173,13 +177,13 @@ def replay(scenario: Scenario, n: int | None = None, protocol: Protocol | None =
         words.append(f"--replicas {n}")
     if protocol is not None:
         words.append(f"--protocol {protocol}")
-    if scenario.faults != own.faults:
-        kept = [str(own.faults.index(fault)) for fault in scenario.faults]
+    if scenario.faults != original.faults:
+        kept = [str(original.faults.index(fault)) for fault in scenario.faults]
         words.append(f"--faults {','.join(kept) or 'none'}")
-    if scenario.liars != own.liars:
+    if scenario.liars != original.liars:
         kept = [f"{member}:{lie}" for member, lie in sorted(scenario.liars.items())]
         words.append(f"--liars {','.join(kept) or 'none'}")
-    if scenario.network != own.network or scenario.uneven != own.uneven:
+    if scenario.network != original.network or scenario.uneven != original.uneven:
         words.append("--calm")
     return " ".join(words)
 
@@ -196,13 +200,14 @@ def write_summary(
     """Return the page with this campaign's summary. `commit` is the tested version."""
     kind = "answers" if answers else "sites"
     command = f"dwcp sim campaign --{kind}" if sites or answers else "dwcp sim campaign"
-    words = f"{command} --seconds {seconds:.0f} --write docs/design/test-results.md"
-    a_minute = 60 * summary.runs / seconds
+    command_line = f"{command} --seconds {seconds:.0f} --write docs/design/test-results.md"
+    runs_per_minute = 60 * summary.runs / seconds
     head = (
-        f"{summary.runs:,} runs in {seconds:,.0f} s ({a_minute:,.0f} a minute), "
+        f"{summary.runs:,} runs in {seconds:,.0f} s ({runs_per_minute:,.0f} a minute), "
         f"{summary.violations} violations, first seed {summary.first_seed}, at commit {commit} "
-        f"(`{words}`)."
+        f"(`{command_line}`)."
     )
+
     rows = {
         "with a crash or a view change": summary.with_crash_or_view_change,
         "with a view change": summary.with_view_changes,
@@ -216,8 +221,11 @@ def write_summary(
         "longest recovery, in simulated ms": summary.recovered_ms_max,
         **summary.answers,
     }
+
     lines = [f"| {name} | {value:,} |" for name, value in rows.items()]
-    lines += [f"| by {name} | {_counted(counts)} |" for name, counts in summary.groups().items()]
+    lines += [
+        f"| by {name} | {_format_counts(counts)} |" for name, counts in summary.groups().items()
+    ]
     lines += [f"| **violation** | `{failure.replay}` |" for failure in summary.failures]
     if sites or answers:
         return rewritten(page, kind, "\n".join([head, "", "| | |", "|---|---|", *lines]))
@@ -226,9 +234,9 @@ def write_summary(
     return rewritten(page, "campaign", "\n".join([head, "", "| | |", "|---|---|", *lines]))
 
 
-def _natural(name: str) -> tuple[int, str]:
+def _numeric_order(name: str) -> tuple[int, str]:
     return (int(name), "") if name.isdigit() else (0, name)
 
 
-def _counted(counts: dict[str, int]) -> str:
-    return ", ".join(f"{name}: {counts[name]:,}" for name in sorted(counts, key=_natural))
+def _format_counts(counts: dict[str, int]) -> str:
+    return ", ".join(f"{name}: {counts[name]:,}" for name in sorted(counts, key=_numeric_order))

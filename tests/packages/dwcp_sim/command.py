@@ -9,7 +9,7 @@ import sys
 import time
 from dataclasses import asdict, replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -99,26 +99,31 @@ def sim(
     from dwcp_sim.shrink import calm as calmed
 
     began_s = time.monotonic()
-    first = secrets.randbits(32) if seed is None else seed
-    n = _size(replicas, sites=sites, answers=answers)
+    first_seed = secrets.randbits(32) if seed is None else seed
+    n = _cluster_size(replicas, sites=sites, answers=answers)
     scenario_of = scenarios(sites=sites, answers=answers)
-    runs: list[Report] = []
-    for run_seed in range(first, first + count):
+
+    reports: list[Report] = []
+    for run_seed in range(first_seed, first_seed + count):
         scenario = _restricted(scenario_of(run_seed, n, operations, protocol), faults, liars)
-        scenario = calmed(scenario) if calm else scenario
+        if calm:
+            scenario = calmed(scenario)
         click.echo(f"replay: {replay(scenario, n, protocol)}  # at {commit()}", err=True)
         result = attempt(scenario)
         if isinstance(result, str):
-            _fail(scenario, result, n, protocol, shrink=shrink)
+            _print_failure(scenario, result, n, protocol, shrink=shrink)
             sys.exit(1)
-        runs.append(result)
-        click.echo(serialize(asdict(result), output) if output != "table" else _line(result))
+        reports.append(result)
+        click.echo(
+            serialize(asdict(result), output) if output != "table" else _describe_run(result)
+        )
+
     if count > 1:
-        summary = _summary(runs) | {"seconds": round(time.monotonic() - began_s, 1)}
-        click.echo(serialize(summary, output) if output != "table" else _sentence(summary))
+        summary = _summary(reports) | {"seconds": round(time.monotonic() - began_s, 1)}
+        click.echo(serialize(summary, output) if output != "table" else _describe_summary(summary))
 
 
-def _size(replicas: str | None, *, sites: bool, answers: bool) -> int | None:
+def _cluster_size(replicas: str | None, *, sites: bool, answers: bool) -> int | None:
     if sites and answers:
         raise click.UsageError("use either --sites or --answers")
     if (sites or answers) and replicas in ("1", "3"):
@@ -127,53 +132,70 @@ def _size(replicas: str | None, *, sites: bool, answers: bool) -> int | None:
 
 
 def _restricted(scenario: Scenario, faults: str | None, liars: str | None) -> Scenario:
+    """Apply --faults and --liars to a scenario. Raises UsageError."""
     from dwcp_sim.liars.registry import LIARS
 
-    known = {*LIARS, *scenario.liars.values()}
+    known_lies = {*LIARS, *scenario.liars.values()}
     try:
         if faults is not None:
-            kept = [] if faults == "none" else [int(at) for at in faults.split(",")]
-            scenario = replace(scenario, faults=tuple(scenario.faults[at] for at in kept))
+            kept = [] if faults == "none" else [int(number) for number in faults.split(",")]
+            scenario = replace(scenario, faults=tuple(scenario.faults[number] for number in kept))
         if liars is not None:
-            pairs = [] if liars == "none" else [one.split(":") for one in liars.split(",")]
-            scenario = replace(scenario, liars={int(m): lie for m, lie in pairs})
+            pairs = [] if liars == "none" else [pair.split(":") for pair in liars.split(",")]
+            scenario = replace(scenario, liars={int(member): lie for member, lie in pairs})
     except (ValueError, IndexError):
         raise click.UsageError(
             "--faults takes numbers below the seed's count of faults, like 0,2; --liars takes "
             "pairs like 0:silent,3:twins; both take none"
         ) from None
-    unknown = sorted(set(scenario.liars.values()) - known)
-    strangers = [m for m in scenario.liars if not 0 <= m < scenario.n]
-    if unknown or strangers:
+
+    unknown_lies = sorted(set(scenario.liars.values()) - known_lies)
+    unknown_members = [member for member in scenario.liars if not 0 <= member < scenario.n]
+    if unknown_lies or unknown_members:
         raise click.UsageError(
             f"--liars: members are 0 to {scenario.n - 1}, lies are {', '.join(sorted(LIARS))}"
         )
-    if (sites := scenario.sites) and any(sites.owners[m] != sites.suspect for m in scenario.liars):
-        members = [m for m, site in enumerate(sites.owners) if site == sites.suspect]
+    sites = scenario.sites
+    if sites and any(sites.owners[member] != sites.suspect for member in scenario.liars):
+        members = [member for member, site in enumerate(sites.owners) if site == sites.suspect]
         raise click.UsageError(f"--liars: the members of this seed's hostile site are {members}")
     if not scenario.is_tolerated:
-        trusting = "" if scenario.trust == "Byzantine" else " and no liar"
+        liars_note = "" if scenario.trust == "Byzantine" else " and no liar"
         raise click.UsageError(
             f"members {sorted(scenario.faulty)} would be faulty, and {scenario.n} replicas allow "
-            f"{scenario.tolerated}{trusting}: leave faults or liars out"
+            f"{scenario.tolerated}{liars_note}: leave faults or liars out"
         )
     return scenario
 
 
-def _fail(
-    scenario: Scenario, what: str, n: int | None, protocol: Protocol | None, *, shrink: bool
+def _print_failure(
+    scenario: Scenario, failure: str, n: int | None, protocol: Protocol | None, *, shrink: bool
 ) -> None:
     from dwcp_sim.campaign import replay
     from dwcp_sim.shrink import shrink as shrunk
 
-    click.echo(f"seed {scenario.seed}: {what}", err=True)
+    click.echo(f"seed {scenario.seed}: {failure}", err=True)
     if shrink:
-        scenario, what = shrunk(scenario, what)
-        click.echo(f"shrunk: {what}", err=True)
+        scenario, failure = shrunk(scenario, failure)
+        click.echo(f"shrunk: {failure}", err=True)
     click.echo(f"replay: {replay(scenario, n, protocol)}", err=True)
 
 
-def _line(report: Report) -> str:
+def _print_failed_run(failure: FailedRun) -> None:
+    click.echo(f"seed {failure.seed}: {failure.description}", err=True)
+    click.echo(f"replay: {failure.replay}", err=True)
+
+
+def _print_statistics(statistics: dict[str, Any]) -> None:
+    rare_events = statistics.pop("by_event")
+    counts = statistics.pop("answers")
+    click.echo(_describe_summary(statistics | counts))
+    rarest_first = sorted(rare_events.items(), key=lambda event: event[1])
+    rows = [(name, f"{runs:,}") for name, runs in rarest_first]
+    click.echo(table(("event", "runs"), rows, right_from=1))
+
+
+def _describe_run(report: Report) -> str:
     return (
         f"seed {report.seed}: {report.protocol}, n={report.n}, "
         f"{report.operations} operations answered, "
@@ -183,20 +205,20 @@ def _line(report: Report) -> str:
     )
 
 
-def _summary(runs: list[Report]) -> dict[str, object]:
+def _summary(reports: list[Report]) -> dict[str, object]:
     return {
-        "runs": len(runs),
+        "runs": len(reports),
         "violations": 0,
-        "with_view_changes": sum(one.views > 1 for one in runs),
-        "with_crashes": sum(one.crashes > 0 for one in runs),
-        "with_liars": sum(bool(one.liars) for one in runs),
-        "entries_final": sum(one.executed for one in runs),
-        "steps": sum(one.steps for one in runs),
+        "with_view_changes": sum(report.views > 1 for report in reports),
+        "with_crashes": sum(report.crashes > 0 for report in reports),
+        "with_liars": sum(bool(report.liars) for report in reports),
+        "entries_final": sum(report.executed for report in reports),
+        "steps": sum(report.steps for report in reports),
         "commit": commit(),
     }
 
 
-def _sentence(summary: dict[str, object]) -> str:
+def _describe_summary(summary: dict[str, object]) -> str:
     return ", ".join(f"{name.replace('_', ' ')} {value}" for name, value in summary.items())
 
 
@@ -234,23 +256,19 @@ def campaign(
     from dwcp_sim.campaign import write_summary
     from dwcp_sim.events import RUNS_MIN
 
-    first = secrets.randbits(32) if seed is None else seed
-    n = _size(replicas, sites=sites, answers=answers)
+    first_seed = secrets.randbits(32) if seed is None else seed
+    n = _cluster_size(replicas, sites=sites, answers=answers)
     began_s = time.monotonic()
-    begun_at = commit()
+    tested_commit = commit()
 
-    def failed(failure: FailedRun) -> None:
-        click.echo(f"seed {failure.seed}: {failure.description}", err=True)
-        click.echo(f"replay: {failure.replay}", err=True)
-
-    def enough(runs: int) -> bool:
+    def is_enough(runs: int) -> bool:
         return runs > 0 and time.monotonic() - began_s >= seconds
 
     with progress("simulating", seconds):
         summary = run(
-            first,
-            enough,
-            failed,
+            first_seed,
+            is_enough,
+            _print_failed_run,
             n,
             operations,
             protocol,
@@ -258,29 +276,29 @@ def campaign(
             sites=sites,
             answers=answers,
         )
+
     spent_s = time.monotonic() - began_s
-    shown = asdict(summary) | {
+    statistics = asdict(summary) | {
         "seconds": round(spent_s, 1),
         "runs_per_minute": round(60 * summary.runs / spent_s) if spent_s else 0,
-        "commit": begun_at,
+        "commit": tested_commit,
     }
     if output != "table":
-        click.echo(serialize(shown, output))
+        click.echo(serialize(statistics, output))
     else:
-        rare = shown.pop("by_event")
-        counts = shown.pop("answers")
-        click.echo(_sentence(shown | counts))
-        rarest_first = sorted(rare.items(), key=lambda event: event[1])
-        rows = [(name, f"{runs:,}") for name, runs in rarest_first]
-        click.echo(table(("event", "runs"), rows, right_from=1))
+        _print_statistics(statistics)
+
     if write is not None:
         page = write.read_text()
-        page = write_summary(page, summary, spent_s, begun_at, sites=sites, answers=answers)
+        page = write_summary(page, summary, spent_s, tested_commit, sites=sites, answers=answers)
         write.write_text(page)
-    is_complete = not (short or sites or answers or n or protocol) and summary.runs >= RUNS_MIN
-    if is_complete and summary.never:
+
+    # Restricted runs cannot reach every event, and a short campaign may miss one by chance.
+    is_restricted = short or sites or answers or n or protocol
+    has_missed_events = not is_restricted and summary.runs >= RUNS_MIN and summary.never
+    if has_missed_events:
         click.echo(f"never happened in {summary.runs} runs: {'; '.join(summary.never)}", err=True)
-    sys.exit(1 if summary.violations or (is_complete and summary.never) else 0)
+    sys.exit(1 if summary.violations or has_missed_events else 0)
 
 
 @sim.command()
@@ -303,32 +321,33 @@ def planted(only: tuple[str, ...], seconds: float, write: Path | None) -> None:
     if unknown:
         raise click.UsageError(f"no planted bug {unknown[0]!r}: they are {', '.join(PLANTED)}")
     results: list[HuntResult] = []
-    bug_s = 0.0
+    hunt_began_s = 0.0
 
     def is_late() -> bool:
-        return time.monotonic() - bug_s > seconds
+        return time.monotonic() - hunt_began_s > seconds
 
     for name in only or PLANTED:
-        bug_s = time.monotonic()
+        hunt_began_s = time.monotonic()
         with progress(f"bug {len(results) + 1} of {len(only or PLANTED)}", seconds, at_most=True):
-            caught = hunt(PLANTED[name], is_late)
-        caught = replace(caught, seconds=round(time.monotonic() - bug_s, 2))
-        results.append(caught)
+            result = hunt(PLANTED[name], is_late)
+        result = replace(result, seconds=round(time.monotonic() - hunt_began_s, 2))
+        results.append(result)
+
     rows = [
         (
-            "caught" if one.caught else "NOT CAUGHT",
-            f"{one.seconds:.1f}",
-            one.seeds,
-            one.name,
-            one.failure or PLANTED[one.name].description,
+            "caught" if result.caught else "NOT CAUGHT",
+            f"{result.seconds:.1f}",
+            result.seeds,
+            result.name,
+            result.failure or PLANTED[result.name].description,
         )
-        for one in results
+        for result in results
     ]
     headings = ("result", "seconds", "seeds", "bug", "details")
-    show([asdict(one) for one in results], table(headings, rows))
+    show([asdict(result) for result in results], table(headings, rows))
     if write is not None:
         write.write_text(write_table(write.read_text(), results, commit(), add=bool(only)))
-    sys.exit(0 if all(one.caught for one in results) else 1)
+    sys.exit(0 if all(result.caught for result in results) else 1)
 
 
 @sim.command()
@@ -344,21 +363,21 @@ def latency(write: Path | None) -> None:
 
     with progress("simulating"):
         latencies = rows()
-        counted = costs.rows()
-    spent = costs.table(counted)
+        write_costs = costs.rows()
+    cost_table = costs.table(write_costs)
     if write is None:
-        each = [
+        cost_rows = [
             {"n": n, "load": load, "protocol": protocol, **asdict(cost)}
-            for (n, load, protocol), cost in counted.items()
+            for (n, load, protocol), cost in write_costs.items()
         ]
         show(
-            {"latency": list(map(asdict, latencies)), "costs": each},
-            f"{markdown(latencies)}\n\n{spent}",
+            {"latency": list(map(asdict, latencies)), "costs": cost_rows},
+            f"{markdown(latencies)}\n\n{cost_table}",
         )
         return
     page = write / "latency.md"
     text = rewritten(page.read_text(), "latency", markdown(latencies))
-    page.write_text(rewritten(text, "costs", spent))
+    page.write_text(rewritten(text, "costs", cost_table))
     (write / "latency.svg").write_text(picture(latencies))
 
 
@@ -397,7 +416,7 @@ def explore(
     unknown = sorted(set(scenes) - set(SCENES))
     if unknown:
         raise click.UsageError(f"no scene {unknown[0]!r}: they are {', '.join(SCENES)}")
-    broken = False
+    has_violation = False
     for name in scenes or SCENES:
         began_s = time.monotonic()
         bound = SCENES[name].long if at_length else SCENES[name].short
@@ -409,21 +428,25 @@ def explore(
         )
         with progress(f"exploring {name}"):
             result = run(name, bound)
-        broken = broken or bool(result.violation)
+        has_violation = has_violation or bool(result.violation)
         if output != "table":
             seconds = round(time.monotonic() - began_s, 1)
             click.echo(serialize(asdict(result) | {"seconds": seconds, "commit": commit()}, output))
         else:
-            click.echo(f"{name}: {SCENES[name].description}\n  {_explored(result)}")
-    sys.exit(1 if broken else 0)
+            click.echo(f"{name}: {SCENES[name].description}\n  {_describe_search(result)}")
+    sys.exit(1 if has_violation else 0)
 
 
-def _explored(result: SearchResult) -> str:
+def _describe_search(result: SearchResult) -> str:
     """Summarize an exploration, or list the inputs that lead to a violation."""
     bound = result.bound
     limit = f"{bound.states_max} states, {bound.depth_max} steps, {bound.delays_max} disturbances"
-    end = "all of it" if result.complete else "all within the bound"
-    end = end if result.exhausted else "not all within the bound"
+    if not result.exhausted:
+        end = "not all within the bound"
+    elif result.complete:
+        end = "all of it"
+    else:
+        end = "all within the bound"
     counts = (
         f"{result.states} states, {result.transitions} transitions, depth {result.depth}; "
         f"{result.member_states} states of members, {result.steps} steps of the engine, "

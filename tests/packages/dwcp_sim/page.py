@@ -13,7 +13,9 @@ def between(page: str, name: str) -> str:
     begin, end = marks(name)
     if page.count(begin) != 1 or page.count(end) != 1:
         raise ValueError(f"the page has no {begin} and {end}: add these two lines where it belongs")
-    return page.split(begin, 1)[1].split(end, 1)[0]
+    _, _, after_begin = page.partition(begin)
+    results, _, _ = after_begin.partition(end)
+    return results
 
 
 def rewritten(page: str, name: str, text: str) -> str:

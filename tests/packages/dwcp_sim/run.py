@@ -1,12 +1,22 @@
 """Simulates one run of a cluster: first with faults, then without.
 
-At the end, everything is checked.
+A run has three phases:
+
+1. The scenario's faults happen while the clients work. The checker sees every step, so a violation
+   of safety ends the run at once.
+2. All faults end, except that liars keep lying. The cluster must now answer every request and
+   carry out every order within LIVENESS_MS.
+3. The clients' histories and the members' final states are checked.
+
+Each source of randomness has its own generator, named after its purpose. A change in one of them
+therefore leaves the others' numbers as they were.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import permutations, product
 from random import Random
 from typing import Any, Final
 
@@ -40,7 +50,7 @@ from dwcp_sim.world.network import Link, Machine, World
 from dwcp_sim.world.reads import MemberReads
 
 KEY_BYTES: Final = 330
-"""More than a key adds to the store's size besides its value."""
+"""An upper bound on what a key adds to the store's size, apart from its value."""
 LIVENESS_MS: Final = 240_000
 """After the last fault, all answers must arrive within this virtual time."""
 MEMORY_EVERY_MS: Final = 150
@@ -94,15 +104,17 @@ class Simulation:
         self._keys = KeyRing(real=scenario.real)
         self._faults_over = False
         self._last_fault_ms = 0
+
         rng = self._rng("keys")
         client_count = scenario.clients + scenario.leases
         signers = [self._keys.signer(rng.randbytes(32)) for _ in range(self.n)]
-        clients = [self._keys.signer(rng.randbytes(32)) for _ in range(client_count)]
-        self.genesis = self._genesis(rng.randbytes(16), signers, clients)
-        self.hosts = [self._host(m, signers[m], side=0) for m in range(self.n)]
+        client_signers = [self._keys.signer(rng.randbytes(32)) for _ in range(client_count)]
+        self.genesis = self._genesis(rng.randbytes(16), signers, client_signers)
+
+        self.hosts = [self._host(member, signers[member], side=0) for member in range(self.n)]
         self.twins = [
-            self._host(m, signers[m], side=1)
-            for m, name in sorted(scenario.liars.items())
+            self._host(member, signers[member], side=1)
+            for member, name in sorted(scenario.liars.items())
             if name == TWINS
         ]
         self.all_hosts = [*self.hosts, *self.twins]
@@ -110,9 +122,12 @@ class Simulation:
             host.peers = [peer for peer in self.all_hosts if peer.me != host.me]
             host.frames = scenario.real
             host.start()
+
         self._key_rng = rng
-        self.admin = Admin(self.world, self.genesis, clients[0], self.all_hosts)
-        self.clients = [self._client(i, signer) for i, signer in enumerate(clients)]
+        self.admin = Admin(self.world, self.genesis, client_signers[0], self.all_hosts)
+        self.clients = [
+            self._client(number, signer) for number, signer in enumerate(client_signers)
+        ]
         if scenario.leases:
             self.clients[-1].workload = LeaseWorkload(self._rng("leases"))
             keep_voting(self.world, self.all_hosts, liars_vote=scenario.seed % 3 > 0)
@@ -136,6 +151,7 @@ class Simulation:
             raise Violation(f"validity: {misuse}")
         if not is_settled:
             raise Violation(f"liveness: {self.describe_stall()}")
+
         self._check_leader_changes()
         calls = [call for client in self.clients[: self.scenario.clients] for call in client.calls]
         self._check_latency(calls)
@@ -152,8 +168,8 @@ class Simulation:
 
     def _is_idle(self) -> bool:
         """True if all faults are over, and each client has only its last operation left."""
-        over = self.world.now_ms > self._last_fault_ms
-        return over and all(client.idle for client in self.clients)
+        are_faults_over = self.world.now_ms > self._last_fault_ms
+        return are_faults_over and all(client.idle for client in self.clients)
 
     def heal(self) -> None:
         """End all faults except lies: repair links and disks, and start all members."""
@@ -170,15 +186,16 @@ class Simulation:
 
     # --- setup -----------------------------------------------------------------------------------
 
-    def _rng(self, what: str) -> Random:
-        return Random(f"{self.scenario.seed}/{what}")
+    def _rng(self, purpose: str) -> Random:
+        return Random(f"{self.scenario.seed}/{purpose}")
 
     def _genesis(
         self, cluster_id: bytes, signers: list[Signer], clients: list[Signer]
     ) -> EpochRecord:
         members = [member_of(me, signer.public_key) for me, signer in enumerate(signers)]
-        known = [
-            ClientIdentity(f"client-{i}", s.public_key, ALL_RIGHTS) for i, s in enumerate(clients)
+        identities = [
+            ClientIdentity(f"client-{number}", signer.public_key, ALL_RIGHTS)
+            for number, signer in enumerate(clients)
         ]
         return EpochRecord(
             cluster_id=cluster_id,
@@ -188,7 +205,7 @@ class Simulation:
             protocol=self.scenario.protocol,
             trust=self.scenario.trust,
             members=tuple(members),
-            clients=tuple(known),
+            clients=tuple(identities),
             admin=clients[0].public_key,
             encoded_settings=Settings(
                 **self._store_settings(),
@@ -204,15 +221,16 @@ class Simulation:
 
     def _store_settings(self) -> dict[str, Any]:
         scenario = self.scenario
-        small = self.scenario.store
-        if small is None:
+        small_store = self.scenario.store
+        if small_store is None:
             return {}
         data_bytes_max = len(KEYS) * (scenario.value_bytes_max + KEY_BYTES)
-        data_bytes_max += len(IDS) * 2 * LEASE_BYTES if scenario.leases else 0
+        if scenario.leases:
+            data_bytes_max += len(IDS) * 2 * LEASE_BYTES
         return {
-            "quota_bytes": data_bytes_max * small.quota_percent // 100,
-            "keep_ms": small.keep_ms,
-            "keep_revisions": small.keep_revisions,
+            "quota_bytes": data_bytes_max * small_store.quota_percent // 100,
+            "keep_ms": small_store.keep_ms,
+            "keep_revisions": small_store.keep_revisions,
         }
 
     def _host(self, me: int, signer: Signer, side: int) -> Host:
@@ -244,13 +262,13 @@ class Simulation:
         return Twin(context, side) if name == TWINS else LIARS[name](context)
 
     def _client(self, number: int, signer: Signer) -> SimClient:
-        share = (self.scenario.operations + number) // self.scenario.clients
+        operation_count = (self.scenario.operations + number) // self.scenario.clients
         client = SimClient(
             self.world,
             f"client-{number}",
             self.genesis,
             (signer, self._keys.verifier),
-            share,
+            operation_count,
             self.scenario,
             self.checker.submitted,
             self._rng(f"client {number}"),
@@ -273,7 +291,7 @@ class Simulation:
             self._make_uneven(network)
         for fault in self.scenario.faults:
             self.world.at(fault.at_ms, self._start_fault, fault)
-        self._last_fault_ms = max((f.end_ms for f in self.scenario.faults), default=0)
+        self._last_fault_ms = max((fault.end_ms for fault in self.scenario.faults), default=0)
         for member, name in sorted(self.scenario.liars.items()):
             if name == FUTURE_FLOOD:
                 self._later(MEMORY_EVERY_MS, self._check_memory)
@@ -288,12 +306,12 @@ class Simulation:
         """Give each direction of each link its own delay and loss."""
         rng = self._rng("links")
         names = [host.name for host in self.all_hosts] + ["client"]
-        for pair in ((a, b) for a in names for b in names if a != b):
-            base = rng.choice((1, 5, 40))
-            spread = rng.randint(0, network.delay_ms_max)
+        for pair in permutations(names, 2):
+            delay_ms = rng.choice((1, 5, 40))
+            jitter_ms = rng.randint(0, network.delay_ms_max)
             drop = rng.choice((0.0, network.drop))
             self.world.links[pair] = Link(
-                base, base + spread, drop, network.duplicate, network.bytes_per_ms
+                delay_ms, delay_ms + jitter_ms, drop, network.duplicate, network.bytes_per_ms
             )
 
     def _start_fault(self, fault: plan.Fault) -> None:
@@ -362,6 +380,7 @@ class Simulation:
             self._later(min(after_ms + fault.down_ms, fault.for_ms), self.world.uncut, pairs)
 
     def _interrupt(self, fault: plan.Interrupt) -> None:
+        """Cut a member off as soon as it holds a part of a new Raft leader's log."""
         host = self.hosts[fault.member]
         core = host.core._core if host.up else None
         if isinstance(core, RaftCore) and core.raft.staged is not None:
@@ -392,8 +411,12 @@ class Simulation:
         """Start a new machine that is not a member yet. It gets the epoch records."""
         me = len(self.hosts)
         furthest = max(self.hosts, key=lambda host: host.epoch)
-        # only those that are on its disk
-        known = tuple(one for one in furthest.core.certified if one.record.epoch <= furthest.epoch)
+        # The engine may know later records that are not on its disk yet. Those must not spread.
+        known = tuple(
+            certified
+            for certified in furthest.core.certified
+            if certified.record.epoch <= furthest.epoch
+        )
         signer = self._keys.signer(self._key_rng.randbytes(32))
         host = Host(
             self.world,
@@ -418,8 +441,9 @@ class Simulation:
         return host
 
     def _replace(self, old: Host) -> None:
-        sound = {host.identity for host in self.hosts if host.me not in self.scenario.faulty}
-        staying = sound & {m.identity for m in self.admin.planned()} - {old.identity}
+        healthy = {host.identity for host in self.hosts if host.me not in self.scenario.faulty}
+        planned = {member.identity for member in self.admin.planned()}
+        staying = (healthy & planned) - {old.identity}
         if all(client.knows(staying) for client in self.clients):
             self.admin.replace(old.identity, self.start_newcomer().member)
         else:
@@ -427,32 +451,46 @@ class Simulation:
 
     def _resize(self, to: int | None = None) -> None:
         """Grow a small cluster, or shrink a large one. Members that have never been faulty stay."""
-        few, more, most = (4, 3, 13) if self.scenario.trust == "Byzantine" else (3, 2, 5)
-        is_small = len(self.admin.newest().members) <= few
-        if to is not None:
-            few = to
-            more = to - len(self.admin.planned())
-            is_small = more > 0
-        if is_small and len(self.admin.planned()) + more <= most:
-            self.admin.grow([self.start_newcomer().member for _ in range(more)])
+        is_byzantine = self.scenario.trust == "Byzantine"
+        size_max = 13 if is_byzantine else 5
+        planned_size = len(self.admin.planned())
+        if to is None:
+            shrunk_size = 4 if is_byzantine else 3
+            newcomers = 3 if is_byzantine else 2
+            should_grow = len(self.admin.newest().members) <= shrunk_size
+        else:
+            shrunk_size = to
+            newcomers = to - planned_size
+            should_grow = newcomers > 0
+
+        if should_grow and planned_size + newcomers <= size_max:
+            self.admin.grow([self.start_newcomer().member for _ in range(newcomers)])
             return
         faulty = {host.identity for host in self.hosts if host.me in self.scenario.faulty}
-        self.admin.shrink(few, lambda identity: identity not in faulty)
+        self.admin.shrink(shrunk_size, lambda identity: identity not in faulty)
 
     def _later(self, delay_ms: int, action: Callable[..., object], *args: object) -> None:
-        def end() -> None:
+        """Call `action` after a delay, unless all faults have been ended by then."""
+
+        def call() -> None:
             if not self._faults_over:
                 action(*args)
 
-        self.world.after(delay_ms, end)
+        self.world.after(delay_ms, call)
 
     def _pairs(
         self, members: tuple[int, ...], *, inbound: bool, outbound: bool
     ) -> list[tuple[str, str]]:
+        """The (sender, receiver) pairs between these members and all others."""
         inside = [host.name for host in self.all_hosts if host.me in members]
         outside = [host.name for host in self.all_hosts if host.me not in members]
-        out = [(a, b) for a in inside for b in outside] if outbound else []
-        return out + ([(b, a) for a in inside for b in outside] if inbound else [])
+        outgoing = list(product(inside, outside))
+        pairs = []
+        if outbound:
+            pairs += outgoing
+        if inbound:
+            pairs += [(receiver, sender) for sender, receiver in outgoing]
+        return pairs
 
     def _crash(self, host: Host, down_ms: int) -> None:
         if not host.up:
@@ -472,6 +510,7 @@ class Simulation:
     # --- conditions at the end -------------------------------------------------------------------
 
     def _honest(self) -> list[Host]:
+        """The honest members of the newest epoch that still have their volumes."""
         record = self.admin.newest()
         return [
             host
@@ -480,6 +519,7 @@ class Simulation:
         ]
 
     def _is_settled(self) -> bool:
+        """True if nothing is left to do for the admin, the clients and the honest members."""
         if not self.admin.done or not all(client.done for client in self.clients):
             return False
         if self._leaving() or not self.checker.leases.all_ended:
@@ -491,10 +531,10 @@ class Simulation:
         if keys.revision == 1:
             return True  # no write has fitted into a tiny quota, so there is nothing to watch
         # A compaction can add a revision without events, which no watch reports.
-        is_empty = keys.head.compacted == keys.revision and not any(
-            keys.events((keys.revision, 0), keys.revision + 1)
-        )
-        return all(client.has_seen(keys.revision - is_empty) for client in self.clients)
+        revision = keys.revision
+        if keys.head.compacted == revision and not any(keys.events((revision, 0), revision + 1)):
+            revision -= 1
+        return all(client.has_seen(revision) for client in self.clients)
 
     def _left_alone(self) -> list[Host]:
         """Honest members that cannot vote, because they have left an honest primary's view."""
@@ -519,23 +559,26 @@ class Simulation:
 
     def _check_latency(self, calls: Sequence[Call]) -> None:
         """Check that operations took no longer than this scenario allows."""
-        most_ms = self.scenario.answer_ms_max
+        limit_ms = self.scenario.answer_ms_max
         for call in calls:
-            if most_ms is not None and (call.returned_ms or 0) - call.invoked_ms > most_ms:
-                raise Violation(f"liveness: {call.client} waited over {most_ms} ms for an answer")
-        most_ms = self.scenario.late_answers_ms_max
-        late = sorted(calls, key=lambda call: call.invoked_ms)[len(calls) // 2 :]
-        took_ms = sum((call.returned_ms or 0) - call.invoked_ms for call in late)
-        if most_ms is not None and took_ms > most_ms * len(late):
-            raise Violation(f"progress: answers still take {took_ms // len(late)} ms on average")
+            if limit_ms is not None and (call.returned_ms or 0) - call.invoked_ms > limit_ms:
+                raise Violation(f"liveness: {call.client} waited over {limit_ms} ms for an answer")
+
+        mean_ms_max = self.scenario.late_answers_ms_max
+        second_half = sorted(calls, key=lambda call: call.invoked_ms)[len(calls) // 2 :]
+        total_ms = sum((call.returned_ms or 0) - call.invoked_ms for call in second_half)
+        if mean_ms_max is not None and total_ms > mean_ms_max * len(second_half):
+            raise Violation(
+                f"progress: answers still take {total_ms // len(second_half)} ms on average"
+            )
 
     def _check_leader_changes(self) -> None:
         """Check that there were no unnecessary changes of leader, as after one lost message."""
-        most = self.scenario.changes_max
+        changes_max = self.scenario.changes_max
         changes = len(self.checker.leaders) + self.checker.epochs - 1
-        if most is not None and changes > most:
+        if changes_max is not None and changes > changes_max:
             raise Violation(
-                f"stability: {changes} changes of leader, but the faults justify {most}"
+                f"stability: {changes} changes of leader, but the faults justify {changes_max}"
             )
 
     def _check_same_state(self) -> None:
@@ -546,14 +589,15 @@ class Simulation:
 
     def describe_stall(self) -> str:
         """Say what the run still waits for."""
-        standings = [_describe(host) for host in self.hosts if not host.gone]
-        left = [f"{c.name} waits for {c.waiting}" for c in self.clients]
-        left += [] if self.checker.leases.all_ended else ["a lease does not end"]
-        left += [f"{host.name} cannot retire" for host in self._leaving()]
-        left += [f"{host.name} is alone in its view" for host in self._left_alone()]
+        members = [_describe(host) for host in self.hosts if not host.gone]
+        pending = [f"{client.name} waits for {client.waiting}" for client in self.clients]
+        if not self.checker.leases.all_ended:
+            pending.append("a lease does not end")
+        pending += [f"{host.name} cannot retire" for host in self._leaving()]
+        pending += [f"{host.name} is alone in its view" for host in self._left_alone()]
         return (
             f"not settled at {self.world.now_ms} ms, after {self.world.steps} steps: "
-            f"{'; '.join(left + standings)}"
+            f"{'; '.join(pending + members)}"
         )
 
     def _report(self, recovered_ms: int) -> Report:
@@ -566,7 +610,7 @@ class Simulation:
             crashes=self.crashes,
             transfers=self.checker.transfers,
             faults=tuple(type(fault).__name__ for fault in self.scenario.faults),
-            liars=tuple(f"{m}:{name}" for m, name in sorted(self.scenario.liars.items())),
+            liars=tuple(f"{member}:{name}" for member, name in sorted(self.scenario.liars.items())),
             evidence=max(len(host.core.status().evidence) for host in self._honest()),
             refused=sum(self.checker.refused.values()),
             recovered_ms=recovered_ms,
@@ -581,8 +625,10 @@ class Simulation:
 def note_crash(host: Host) -> None:
     """Record rare events: what a member was doing when it crashed."""
     status = host.core.status()
-    first = host.record.start_index + (status.view > 1)  # a later view begins with an entry
-    if status.active and status.primary == status.me and status.last <= first:
+    unwritten_index = host.record.start_index
+    if status.view > 1:
+        unwritten_index += 1  # a later view begins with an empty entry
+    if status.active and status.primary == status.me and status.last <= unwritten_index:
         sometimes("a leader restarted before anything was written in its epoch")
     if status.transfer is not None:
         sometimes("a member restarted while it fetched the state")
@@ -593,9 +639,10 @@ def note_crash(host: Host) -> None:
 
 
 def _describe(host: Host) -> str:
-    s = host.core.status()
+    status = host.core.status()
     return (
-        f"{host.name}{'' if host.honest else ' (liar)'}: view {s.view}"
-        f"{'' if s.active else ' (changing)'} last {s.last} final {s.final} "
-        f"applied {s.applied} pending {s.pending} mute {s.mute} halted {s.halted}"
+        f"{host.name}{'' if host.honest else ' (liar)'}: view {status.view}"
+        f"{'' if status.active else ' (changing)'} last {status.last} final {status.final} "
+        f"applied {status.applied} pending {status.pending} "
+        f"mute {status.mute} halted {status.halted}"
     )

@@ -6,6 +6,7 @@ fault is left out, the others stay the same, which is necessary to reduce a fail
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from random import Random
 from typing import Final, Literal
@@ -29,6 +30,8 @@ FAULTS_MS: Final = 2500
 """All faults begin before this virtual time. Afterwards, only the liars continue."""
 EVICTING_SHARE: Final = 0.1
 BULK_SHARE: Final = 0.25
+UNEVEN_SHARE: Final = 0.3
+FAST_READS_SHARE: Final = 0.3
 RAFT_SHARE: Final = 0.4
 CRASH_SHARE: Final = 0.25
 """The share of Raft runs with Crash trust."""
@@ -40,9 +43,18 @@ REAL_EVERY: Final = 20
 READ_MS: Final = Limits().read_ms
 NO_DETECTION: Final = ModePolicy()
 CLIENTS: Final = 3
-SIZES: Final = (
-    *zip(range(4, 14), (0.5, 0.58, 0.8, 0.86, 0.9, 0.98, 0.985, 0.99, 0.995, 1), strict=True),
-)
+SIZES: Final = {
+    4: 0.5,
+    5: 0.58,
+    6: 0.8,
+    7: 0.86,
+    8: 0.9,
+    9: 0.98,
+    10: 0.985,
+    11: 0.99,
+    12: 0.995,
+    13: 1.0,
+}
 """The sizes of clusters, with cumulative probabilities. Large ones are slow and rarely needed."""
 
 
@@ -58,9 +70,9 @@ class _Timed:
     @property
     def end_ms(self) -> int:
         """The end of the fault."""
-        lasts = getattr(self, "for_ms", 0) or getattr(self, "down_ms", 0)
-        assert isinstance(lasts, int), "durations are whole milliseconds"
-        return self.at_ms + lasts
+        duration_ms = getattr(self, "for_ms", 0) or getattr(self, "down_ms", 0)
+        assert isinstance(duration_ms, int), "durations are whole milliseconds"
+        return self.at_ms + duration_ms
 
 
 @dataclass(frozen=True, slots=True)
@@ -335,7 +347,7 @@ class SitePlan:
     is_grown: bool = False
     """The cluster starts with an admin key."""
     is_calm: bool = False
-    """No fault excuses a slow change."""
+    """The run has no faults that could delay a change, so changes have a deadline."""
     sends_once: bool = False
     """Operators send only their first orders, and only to one member."""
     is_contest: bool = False
@@ -357,13 +369,18 @@ class Scenario:
     n: int
     operations: int
     interval: int
+    """The number of entries between two checkpoints."""
     think_ms: int
+    """A client's longest pause between two operations."""
     network: Link
     uneven: bool
+    """Each direction of each link has its own delay and loss."""
     machines: tuple[Machine, ...]
     liars: dict[int, str]
+    """The lie of each lying member, by its name in liars/registry.py."""
     faults: tuple[Fault, ...]
     real: bool
+    """Signatures are Ed25519, and messages are encoded. Otherwise both are simulated, for speed."""
     clients: int = CLIENTS
     timeout_ms: int = 500
     read_ms: int = READ_MS
@@ -403,13 +420,16 @@ class Scenario:
     @property
     def faulty(self) -> frozenset[int]:
         """The members that cannot be relied on: liars, and those that lost data."""
-        broken = {f.member for f in self.faults if isinstance(f, DamageLog | LoseVolume)}
-        return frozenset(broken | set(self.liars))
+        with_lost_data = {
+            fault.member for fault in self.faults if isinstance(fault, DamageLog | LoseVolume)
+        }
+        return frozenset(with_lost_data | set(self.liars))
 
     @property
     def untrusted(self) -> frozenset[int]:
         """The members that count towards f: liars, and those that run with a damaged log."""
-        return frozenset({*self.liars, *(f.member for f in self.faults if type(f) is DamageLog)})
+        damaged = {fault.member for fault in self.faults if isinstance(fault, DamageLog)}
+        return frozenset({*self.liars, *damaged})
 
     @property
     def tolerated(self) -> int:
@@ -419,9 +439,11 @@ class Scenario:
     @property
     def is_tolerated(self) -> bool:
         """True if all guarantees must hold in this run."""
-        lying = len(self.liars) <= liars_of(self.n, self.trust)
-        damaged = len(self.untrusted) <= tolerated(self.n, self.trust)
-        return lying and damaged and len(self.faulty) <= self.tolerated
+        return (
+            len(self.liars) <= liars_of(self.n, self.trust)
+            and len(self.untrusted) <= tolerated(self.n, self.trust)
+            and len(self.faulty) <= self.tolerated
+        )
 
 
 def derive(
@@ -431,68 +453,68 @@ def derive(
 
     Clusters with 1 or 3 members use Crash trust, and so do some with 5 if the seed chose the size.
     """
-    rng = Random(f"{seed}/cluster")
-    drawn = rng.random()
-    kind = Random(f"{seed}/protocol")
-    protocol = protocol or ("raft" if kind.random() < RAFT_SHARE else "pbft")
-    honest = kind.random() < CRASH_SHARE and protocol == "raft" and n is None
-    n = n or next(size for size, upto in SIZES if drawn < upto)
-    n = kind.choice((1, 3, 3, 5)) if honest else n
-    trust: Trust = "Crash" if honest or n < 4 else "Byzantine"
-    budget = list(range(n))
-    Random(f"{seed}/faulty").shuffle(budget)
-    only_down = budget[tolerated(n, trust) : down_max(n, trust)]
-    budget = budget[: tolerated(n, trust)]
-    switches = _switches(Random(f"{seed}/switches"), protocol)
-    liars = _liars(
-        Random(f"{seed}/liars"),
-        budget[: liars_of(n, trust)],
-        protocol,
-        switches_protocol=bool(switches),
-    )
-    goals = Random(f"{seed}/goals")
-    liars |= {m: goals.choice(sorted(GOALS)) for m in liars if goals.random() < GOALS_SHARE}
-    clocks = Random(f"{seed}/clocks")
-    liars |= {m: FAST_CLOCK for m in liars if clocks.random() < FAST_CLOCKS_SHARE}
-    flapping = Random(f"{seed}/flapping")
-    if flaps := _flaps(flapping, n):
-        liars |= {m: DIVIDE for m in liars if flapping.random() < DIVIDERS_SHARE}
-    series = _series(Random(f"{seed}/series"), n)
+
+    def rng_for(purpose: str) -> Random:
+        return Random(f"{seed}/{purpose}")
+
+    rng = rng_for("cluster")
+    n, protocol, trust = _cluster(rng, rng_for("protocol"), n, protocol)
+
+    # Choose the faulty members first, so that no combination of faults exceeds what is tolerated.
+    shuffled = list(range(n))
+    rng_for("faulty").shuffle(shuffled)
+    may_lie = shuffled[: liars_of(n, trust)]
+    may_lose_data = shuffled[: tolerated(n, trust)]
+    only_down = shuffled[tolerated(n, trust) : down_max(n, trust)]
+
+    switches = _switches(rng_for("switches"), protocol)
+    liars = _liars(rng_for("liars"), may_lie, protocol, switches_protocol=bool(switches))
+    goals_rng = rng_for("goals")
+    for member in _some_of(goals_rng, liars, GOALS_SHARE):
+        liars[member] = goals_rng.choice(sorted(GOALS))
+    for member in _some_of(rng_for("clocks"), liars, FAST_CLOCKS_SHARE):
+        liars[member] = FAST_CLOCK
+    flapping_rng = rng_for("flapping")
+    if flaps := _flaps(flapping_rng, n):
+        for member in _some_of(flapping_rng, liars, DIVIDERS_SHARE):
+            liars[member] = DIVIDE
+
+    series = _series(rng_for("series"), n)
     if protocol == "raft" and not series:
-        series = _interrupted(Random(f"{seed}/interrupted"), n)
-    reads = Random(f"{seed}/reads").random()
+        series = _interrupted(rng_for("interrupted"), n)
+    spare = [member for member in may_lose_data if member not in liars]
     return Scenario(
         seed=seed,
         n=n,
         operations=operations,
         interval=rng.choice((2, 4, 10, 100)),
         think_ms=max(rng.choice((10, 60, 150)), SERIES_THINK_MS if series else 0),
-        network=_network(Random(f"{seed}/weather")),
-        uneven=rng.random() < 0.3,
+        network=_network(rng_for("weather")),
+        uneven=rng.random() < UNEVEN_SHARE,
         machines=tuple(_machine(rng) for _ in range(n)),
         liars=liars,
         faults=(
-            *_faults(Random(f"{seed}/faults"), n, [m for m in budget if m not in liars], protocol),
-            *_epochs(Random(f"{seed}/epochs"), n, trust),
+            *_faults(rng_for("faults"), n, spare, protocol),
+            *_epochs(rng_for("epochs"), n, trust),
             *switches,
-            *_stops(Random(f"{seed}/stops"), n),
+            *_stops(rng_for("stops"), n),
             *series,
-            *_jumps(Random(f"{seed}/jumps"), n),
-            *_zone(Random(f"{seed}/zone"), n, only_down),
+            *_jumps(rng_for("jumps"), n),
+            *_zone(rng_for("zone"), n, only_down),
             *flaps,
         ),
         real=seed % REAL_EVERY == 0,
-        fast_reads=reads < 0.3,
+        fast_reads=rng_for("reads").random() < FAST_READS_SHARE,
         protocol=protocol,
         trust=trust,
-        value_bytes_max=Random(f"{seed}/values").choice((0, VALUE_BYTES_MAX, VALUE_BYTES_MAX)),
-        quiet=_quiet(Random(f"{seed}/quiet")),
-        watching=Random(f"{seed}/watching").random() < WATCHES_SHARE,
-        leases=Random(f"{seed}/leases").random() < LEASES_SHARE,
-        store=_small_store(Random(f"{seed}/store")),
-        connected=Random(f"{seed}/connected").random() < CONNECTED_SHARE,
-        bulk=Random(f"{seed}/bulk").random() < BULK_SHARE,
-        evicting=Random(f"{seed}/evicting").random() < EVICTING_SHARE,
+        value_bytes_max=rng_for("values").choice((0, VALUE_BYTES_MAX, VALUE_BYTES_MAX)),
+        quiet=_quiet(rng_for("quiet")),
+        watching=rng_for("watching").random() < WATCHES_SHARE,
+        leases=rng_for("leases").random() < LEASES_SHARE,
+        store=_small_store(rng_for("store")),
+        connected=rng_for("connected").random() < CONNECTED_SHARE,
+        bulk=rng_for("bulk").random() < BULK_SHARE,
+        evicting=rng_for("evicting").random() < EVICTING_SHARE,
     )
 
 
@@ -526,13 +548,33 @@ def fault_free(seed: int, n: int, operations: int, protocol: Protocol) -> Scenar
     )
 
 
+def _cluster(
+    size_rng: Random, protocol_rng: Random, n: int | None, protocol: Protocol | None
+) -> tuple[int, Protocol, Trust]:
+    """The cluster's size, protocol and trust. The first two are drawn unless they are given."""
+    size_draw = size_rng.random()  # always drawn, so that giving `n` does not shift later draws
+    if protocol is None:
+        protocol = "raft" if protocol_rng.random() < RAFT_SHARE else "pbft"
+    if n is None:
+        if protocol == "raft" and protocol_rng.random() < CRASH_SHARE:
+            return protocol_rng.choice((1, 3, 3, 5)), protocol, "Crash"
+        n = next(size for size, probability in SIZES.items() if size_draw < probability)
+    trust: Trust = "Crash" if n < 4 else "Byzantine"
+    return n, protocol, trust
+
+
+def _some_of(rng: Random, members: Iterable[int], share: float) -> Iterator[int]:
+    """Yield each member with the probability `share`."""
+    return (member for member in members if rng.random() < share)
+
+
 def _liars(
-    rng: Random, budget: list[int], protocol: Protocol, *, switches_protocol: bool
+    rng: Random, candidates: list[int], protocol: Protocol, *, switches_protocol: bool
 ) -> dict[int, str]:
     possible = LIARS if switches_protocol else LIARS_OF[protocol]
     drawn_later = (*GOALS, FAST_CLOCK, DIVIDE)
     names = [name for name in LIARS if name in possible and name not in drawn_later]
-    return {m: rng.choice(names) for m in budget if rng.random() < 0.7}
+    return {member: rng.choice(names) for member in _some_of(rng, candidates, 0.7)}
 
 
 def _network(rng: Random) -> Link:
@@ -554,12 +596,15 @@ def _machine(rng: Random) -> Machine:
 
 
 def _faults(rng: Random, n: int, spare: list[int], protocol: Protocol) -> tuple[Fault, ...]:
-    """One crash or one disconnected primary, and up to three other faults."""
+    """One crash or one disconnected primary, and up to three other faults.
+
+    In addition, the `spare` members may lose data.
+    """
     first: Fault
-    whom = 0 if rng.random() < 0.5 else rng.randrange(n)
+    victim = 0 if rng.random() < 0.5 else rng.randrange(n)
     at_ms = rng.randint(10, 700)
     if rng.random() < 0.7:
-        first = Crash(whom, at_ms, rng.randint(1, 800))
+        first = Crash(victim, at_ms, rng.randint(1, 800))
     else:
         first = Cut((0,), at_ms, rng.randint(650, 1000), inbound=rng.random() < 0.5)
     faults: list[Fault] = [first, *(_fault(rng, n, protocol) for _ in range(rng.randint(0, 3)))]
@@ -583,7 +628,7 @@ def _stops(rng: Random, n: int) -> tuple[Fault, ...]:
     if rng.random() < ROLLING_RESTARTS_SHARE:
         began_ms = rng.randint(10, 500)
         every_ms = rng.choice((150, 300))
-        faults += [Stop(m, began_ms + m * every_ms, 40) for m in range(min(n, 5))]
+        faults += [Stop(member, began_ms + member * every_ms, 40) for member in range(min(n, 5))]
     return tuple(faults)
 
 
@@ -591,11 +636,11 @@ def _zone(rng: Random, n: int, only_down: list[int]) -> tuple[Fault, ...]:
     """If more members may be down than lie: lose those for good, or a zone for a while, or both."""
     if not only_down:
         return ()
-    lost = [LoseVolume(m, rng.randint(10, 1500)) for m in only_down if rng.random() < 0.6]
+    lost = [LoseVolume(member, rng.randint(10, 1500)) for member in only_down if rng.random() < 0.6]
     first = rng.randrange(2)
     at_ms = rng.randint(10, 900)
     for_ms = rng.randint(300, 1500)
-    zone = tuple(range(first, first + down_max(n)))  # leaders in a row
+    zone = tuple(range(first, first + down_max(n)))  # these would lead one after another
     outages: tuple[list[Fault], ...] = (
         [],
         [Cut(zone, at_ms, for_ms, outbound=rng.random() < 0.7)],
@@ -649,9 +694,12 @@ def _series(rng: Random, n: int) -> tuple[Fault, ...]:
             return (*first, Cut((last,), at_ms + 740, 600), Crash(1, at_ms + 1140, 100))
         case 2:  # a member is so far behind that it needs the state, and the others restart
             away = Crash(last, at_ms, 900)
-            return (away, *(Crash(m, at_ms + 950 + 60 * m, 30) for m in range(last)))
+            return (away, *(Crash(member, at_ms + 950 + 60 * member, 30) for member in range(last)))
         case _:  # a leader continues alone, and returns when the others restart
-            return (Cut((0,), at_ms, 200), *(Crash(m, at_ms + 195, 60 * m) for m in range(1, n)))
+            return (
+                Cut((0,), at_ms, 200),
+                *(Crash(member, at_ms + 195, 60 * member) for member in range(1, n)),
+            )
 
 
 def _interrupted(rng: Random, n: int) -> tuple[Fault, ...]:
@@ -671,7 +719,9 @@ def _interrupted(rng: Random, n: int) -> tuple[Fault, ...]:
 def _small_store(rng: Random) -> SmallStore | None:
     if rng.random() >= SMALL_STORES_SHARE:
         return None
-    return SmallStore(rng.choice((30, 60, 110, 1000)), *rng.choice(((0, 0), (200, 0), (0, 3))))
+    quota_percent = rng.choice((30, 60, 110, 1000))
+    keep_ms, keep_revisions = rng.choice(((0, 0), (200, 0), (0, 3)))
+    return SmallStore(quota_percent, keep_ms, keep_revisions)
 
 
 def _quiet(rng: Random) -> tuple[int, int]:
@@ -698,8 +748,8 @@ def _epochs(rng: Random, n: int, trust: Trust) -> tuple[Fault, ...]:
                 to = Random(at_ms).choice([size for size in range(4, 10) if size != n])
                 faults.append(Resize(at_ms, to if trust == "Byzantine" else None))
             case _:
-                few = down_max(n, trust)
-                count = rng.choice((few, few + 1, n))
+                tolerated_down = down_max(n, trust)
+                count = rng.choice((tolerated_down, tolerated_down + 1, n))
                 faults.append(SendPanics(tuple(sorted(rng.sample(range(n), count))), at_ms))
     return tuple(faults)
 
@@ -730,8 +780,8 @@ def _fault(rng: Random, n: int, protocol: Protocol) -> Fault:
         case 0 | 1 | 2:
             return Crash(member, at_ms, for_ms)
         case 3:
-            both = rng.random() < 0.6
-            return Cut((member,), at_ms, for_ms, outbound=both or rng.random() < 0.5)
+            is_both_ways = rng.random() < 0.6
+            return Cut((member,), at_ms, for_ms, outbound=is_both_ways or rng.random() < 0.5)
         case 4:
             side = tuple(sorted(rng.sample(range(n), n // 2)))
             return Cut(side, at_ms, for_ms, inbound=rng.random() < 0.7)

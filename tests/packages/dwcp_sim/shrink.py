@@ -17,24 +17,24 @@ from dwcp_sim.world.network import Link
 TRIES_MAX = 200
 
 
-def shrink(scenario: Scenario, what: str) -> tuple[Scenario, str]:
+def shrink(scenario: Scenario, failure: str) -> tuple[Scenario, str]:
     """Return the smallest run found with the same kind of failure, and its failure."""
-    kind = _kind(what)
+    kind = _kind(failure)
     tries = 0
-    smaller = True
-    while smaller and tries < TRIES_MAX:
-        smaller = False
+    has_shrunk = True
+    while has_shrunk and tries < TRIES_MAX:
+        has_shrunk = False
         for candidate in _smaller(scenario):
             tries += 1
             result = attempt(candidate)
             if isinstance(result, str) and _kind(result) == kind:
                 scenario = candidate
-                what = result
-                smaller = True
+                failure = result
+                has_shrunk = True
                 break
             if tries >= TRIES_MAX:
                 break
-    return scenario, what
+    return scenario, failure
 
 
 def _smaller(scenario: Scenario) -> Iterator[Scenario]:
@@ -43,9 +43,11 @@ def _smaller(scenario: Scenario) -> Iterator[Scenario]:
         if 0 < operations < scenario.operations:
             yield replace(scenario, operations=operations)
     for member in scenario.liars:
-        yield replace(scenario, liars={m: s for m, s in scenario.liars.items() if m != member})
-    for at in range(len(scenario.faults)):
-        yield replace(scenario, faults=scenario.faults[:at] + scenario.faults[at + 1 :])
+        liars = dict(scenario.liars)
+        del liars[member]
+        yield replace(scenario, liars=liars)
+    for index in range(len(scenario.faults)):
+        yield replace(scenario, faults=scenario.faults[:index] + scenario.faults[index + 1 :])
     if scenario.network != Link() or scenario.uneven:
         yield calm(scenario)
 
@@ -55,6 +57,7 @@ def calm(scenario: Scenario) -> Scenario:
     return replace(scenario, network=Link(), uneven=False)
 
 
-def _kind(what: str) -> str:
+def _kind(failure: str) -> str:
     """The kind of a failure: the text before the second colon, without numbers."""
-    return re.sub(r"[0-9]+", "", ":".join(what.split(":", 2)[:2]))
+    prefix = ":".join(failure.split(":")[:2])
+    return re.sub(r"[0-9]+", "", prefix)

@@ -35,7 +35,7 @@ pytestmark = pytest.mark.thorough
 
 KEY_RING = KeyRing(real=False)
 LIAR, *HONEST = (KEY_RING.signer(bytes([number]) * 32) for number in range(4))
-SETTINGS = Settings(quota_bytes=6000, machine=MachineSetting(f"{__name__}:Dice", 1))
+SETTINGS = Settings(quota_bytes=6000, machine=MachineSetting(f"{__name__}:RandomMachine", 1))
 GENESIS = genesis_of("demo", [LIAR, *HONEST], ALICE.public_key, SETTINGS)
 SCOPE = scope_of(GENESIS, GENESIS)
 UNSIGNED = bytes(64)
@@ -44,7 +44,7 @@ SEEDS = 10
 Signed = list[tuple[Signer, Reply | QueryReply]]
 
 
-class Dice(Machine):
+class RandomMachine(Machine):
     """Now and then, it answers or writes something else, exceeds the quota, refuses or fails."""
 
     random = Random(0)
@@ -99,7 +99,7 @@ def answers(seed: int, *, is_deterministic: bool = True, new_release: str | None
     signed: Signed = []
     log = random_log(seed)
     for number, signer in enumerate(HONEST):
-        Dice.random.seed(seed if is_deterministic else f"{seed}/{number}")
+        RandomMachine.random.seed(seed if is_deterministic else f"{seed}/{number}")
         store = Store(GENESIS, records=MemoryRecords(), release="old")
         if number == 0 and new_release is not None:
             limits = StoreLimits(answer_bytes=500)

@@ -56,7 +56,7 @@ def test_every_function_that_plants_a_bug_is_listed() -> None:
         for name, function in inspect.getmembers(module, inspect.isfunction):
             is_public = function.__module__ == info.name and not name.startswith("_")
             parameters = inspect.signature(function).parameters.values()
-            if is_public and [str(one.annotation) for one in parameters] == ["Patches"]:
+            if is_public and [str(parameter.annotation) for parameter in parameters] == ["Patches"]:
                 plants.append(function)
     assert set(plants) == listed, "add new ones to a list that planted_bugs.PLANTED joins"
 

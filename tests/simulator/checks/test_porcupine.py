@@ -23,10 +23,11 @@ OPERATIONS = 300
 
 
 def lines(run: int, key: bytes, history: list[Operation]) -> Iterator[str]:
+    """A history as lines of JSON, the input of the Porcupine program."""
     for number, operation in enumerate(history):
         kind, value = operation.action  # type: ignore[misc]
         shown = value.decode() if isinstance(value, bytes) else value
-        one: dict[str, Any] = {
+        row: dict[str, Any] = {
             "client": number,
             "kind": kind,
             "key": f"{run}/{key.decode()}",
@@ -34,13 +35,13 @@ def lines(run: int, key: bytes, history: list[Operation]) -> Iterator[str]:
             "call": operation.called,
             "return": operation.returned,
         }
-        yield json.dumps(one)
+        yield json.dumps(row)
 
 
 def verdict(program: Path, history: list[str]) -> str:
     text = "\n".join(history) + "\n"
-    done = subprocess.run([program], input=text, capture_output=True, text=True, check=True)
-    return done.stdout.strip()
+    process = subprocess.run([program], input=text, capture_output=True, text=True, check=True)
+    return process.stdout.strip()
 
 
 @pytest.fixture(scope="module")
@@ -58,8 +59,8 @@ def test_histories_under_faults_are_linearizable(
         simulation = Simulation(derive(seed, 4, OPERATIONS))
         simulation.run()
         calls = [call for client in simulation.clients for call in client.calls]
-        for key, one in sorted(key_histories(calls).items()):
-            history += lines(seed, key, one)
+        for key, key_history in sorted(key_histories(calls).items()):
+            history += lines(seed, key, key_history)
     assert len(history) >= runs * 280
     assert verdict(porcupine, history) == "ok"
     tell(f"porcupine: {len(history)} operations of {runs} runs under faults are linearizable")

@@ -9,7 +9,7 @@ from dwcp_sim.bugs.planted_bugs import PLANTED
 from dwcp_sim.explore.scenes import SCENES, explore, runs
 from dwcp_sim.explore.search import Bound
 
-SHORT = (
+QUICK_SCENES = (
     "equivocation-raft",
     "seal-sets",
     "slot",
@@ -20,7 +20,7 @@ SHORT = (
     "whole-lying-pbft",
     "whole-lying-raft",
 )
-FOUND = (
+BUGS_AND_SCENES = (
     ("quorum-2f", "equivocation-pbft", None),
     ("quorum-2f", "equivocation-raft", None),
     ("votes-without-digest", "equivocation-pbft", None),
@@ -36,7 +36,7 @@ FOUND = (
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", SHORT)
+@pytest.mark.parametrize("name", QUICK_SCENES)
 def test_no_scene_violates_an_invariant_within_its_limits(name: str) -> None:
     result = explore(name)
     print(result)
@@ -58,15 +58,16 @@ def test_no_scene_violates_an_invariant_within_its_larger_limits(name: str) -> N
 @pytest.mark.parametrize("name", ["whole-pbft", "whole-raft"])
 def test_an_undisturbed_run_completes_two_epochs(name: str) -> None:
     result = explore(name, runs(0))
-    assert (result.epochs, result.final) == (2, 4)
+    assert result.epochs == 2
+    assert result.final == 4
 
 
 @pytest.mark.slow
 def test_a_search_reports_whether_its_limits_cut_it_short() -> None:
     assert not explore("equivocation-raft", Bound(depth_max=100, states_max=50)).exhausted
-    some = explore("equivocation-raft", Bound(depth_max=2, states_max=1000))
-    assert some.exhausted
-    assert not some.complete
+    shallow = explore("equivocation-raft", Bound(depth_max=2, states_max=1000))
+    assert shallow.exhausted
+    assert not shallow.complete
     assert explore("slot").complete
 
 
@@ -79,7 +80,7 @@ def test_runs_with_one_disturbance_violate_no_invariant() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("bug", "scene", "bound"), FOUND)
+@pytest.mark.parametrize(("bug", "scene", "bound"), BUGS_AND_SCENES)
 def test_a_planted_bug_is_found(bug: str, scene: str, bound: Bound | None) -> None:
     with planted(PLANTED[bug]):
         result = explore(scene, bound)

@@ -21,10 +21,10 @@ from dwcp_sim.run import Simulation
 from dwcp_sim.world import limits
 from dwcp_sim.world.network import Link, Machine
 
-both = pytest.mark.parametrize("protocol", ["pbft", "raft"])
+both_protocols = pytest.mark.parametrize("protocol", ["pbft", "raft"])
 
 
-def refused(simulation: Simulation, number: int, size_bytes: int) -> Envelope:
+def refused_request(simulation: Simulation, number: int, size_bytes: int) -> Envelope:
     """A request in a session that does not exist yet."""
     signer = simulation.admin._signer
     genesis = simulation.genesis.hash()
@@ -39,9 +39,11 @@ def refused(simulation: Simulation, number: int, size_bytes: int) -> Envelope:
 @pytest.mark.parametrize(
     ("goal", "protocol"),
     [
-        pytest.param(*case, marks=() if case == ("starve", "pbft") else pytest.mark.slow)
-        for case in product(GOALS, ("pbft", "raft"))
-        if case[0] != "dawdle"
+        pytest.param(
+            goal, protocol, marks=() if (goal, protocol) == ("starve", "pbft") else pytest.mark.slow
+        )
+        for goal, protocol in product(GOALS, ("pbft", "raft"))
+        if goal != "dawdle"
     ],
 )
 def test_a_client_gets_fast_answers_despite_a_liar(goal: str, protocol: Protocol) -> None:
@@ -49,7 +51,7 @@ def test_a_client_gets_fast_answers_despite_a_liar(goal: str, protocol: Protocol
 
 
 @pytest.mark.slow
-@both
+@both_protocols
 def test_a_leader_that_delays_far_below_the_timeout_is_replaced(
     protocol: Protocol, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -61,7 +63,7 @@ def test_a_leader_that_delays_far_below_the_timeout_is_replaced(
 
 
 @pytest.mark.slow
-@both
+@both_protocols
 def test_an_honest_leader_stays_if_all_disks_are_slow(protocol: Protocol) -> None:
     setting = replace(pursuing("frame", protocol), liars={}, network=Link(1, 2), operations=120)
     scenario = replace(setting.scenario(1), late_answers_ms_max=None, timeout_ms=2000)
@@ -71,31 +73,32 @@ def test_an_honest_leader_stays_if_all_disks_are_slow(protocol: Protocol) -> Non
 
 
 @pytest.mark.slow
-@both
+@both_protocols
 def test_a_client_cannot_make_backups_flood_the_leader(
     protocol: Protocol, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The leader would read the backups more slowly, also their votes, and lose its place."""
+    """Otherwise the leader would throttle the backups, miss their votes, and be replaced."""
     monkeypatch.setattr(limits, "STORE", StoreLimits())
     setting = replace(pursuing("frame", protocol), liars={}, clients=2, operations=160)
     scenario = replace(setting.scenario(1), timeout_ms=2000, interval=100, think_ms=100)
     simulation = Simulation(replace(scenario, machines=(Machine(),) * 4))
 
     def send(number: int) -> None:
-        envelope = refused(simulation, number, 65_000)
+        envelope = refused_request(simulation, number, 65_000)
         for host in simulation.hosts[1:]:
             host.envelope(envelope)
 
     for number in range(700):
         simulation.world.at(500 + number, send, number)
     simulation.world.run(6000, lambda: False)
+
     calls = simulation.clients[1].calls
     assert max((call.returned_ms or 6000) - call.invoked_ms for call in calls) < 500
     assert {host.core.status().primary for host in simulation.hosts} == {0}
 
 
 @pytest.mark.slow
-@both
+@both_protocols
 @pytest.mark.parametrize(("link", "sync_ms"), [(Link(50, 52), 1), (Link(1, 1), 40)])
 def test_a_flood_of_refused_requests_does_not_replace_a_distant_or_slow_leader(
     protocol: Protocol, link: Link, sync_ms: int
@@ -105,8 +108,9 @@ def test_a_flood_of_refused_requests_does_not_replace_a_distant_or_slow_leader(
     simulation = Simulation(replace(scenario, machines=(Machine(sync_ms=sync_ms),) * 4))
     simulation.world.link = link
     simulation.world.connected = True
+
     for number in range(3000):
-        request = refused(simulation, number, 0)
+        request = refused_request(simulation, number, 0)
         simulation.world.at(500 + 3 * number, simulation.hosts[0].envelope, request)
     simulation.world.run(10_000, lambda: False)
     assert simulation.checker.views == 1
@@ -117,8 +121,9 @@ def test_requests_that_a_liar_plants_at_the_backups_do_not_replace_the_leader() 
     scenario = replace(pursuing("frame"), liars={}, operations=1).scenario(1)
     simulation = Simulation(replace(scenario, timeout_ms=2000, machines=(Machine(),) * 4))
     _, *backups, liar = simulation.hosts
+
     for number in range(8):
-        request = refused(simulation, number, 0)
+        request = refused_request(simulation, number, 0)
         at_ms = 1000 * (number + 1)
         for backup in backups:
             simulation.world.at(at_ms, backup.receive, liar.identity, Forward((request,)))
@@ -128,15 +133,14 @@ def test_requests_that_a_liar_plants_at_the_backups_do_not_replace_the_leader() 
 
 
 @pytest.mark.thorough
-@both
+@both_protocols
 @pytest.mark.parametrize("delay_ms", [100, pytest.param(400, marks=pytest.mark.slow)])
 def test_a_leader_stays_if_the_network_is_slower_than_the_timeout(
     protocol: Protocol, delay_ms: int
 ) -> None:
     link = Link(delay_ms, delay_ms + 25)
-    scenario = replace(pursuing("frame", protocol), liars={}, network=link, operations=40).scenario(
-        1
-    )
+    setting = replace(pursuing("frame", protocol), liars={}, network=link, operations=40)
+    scenario = setting.scenario(1)
     scenario = replace(scenario, answer_ms_max=None, late_answers_ms_max=None, timeout_ms=200)
     # Raft's first election can be due before any message has arrived.
     assert Simulation(replace(scenario, changes_max=1)).run().operations == 40

@@ -44,26 +44,28 @@ class Scheduled(Simulation):
         """Run every round, also cutting the links that its firewall blocks."""
         nodes = range(self.case["nodes"] + self.case["twins"])
         firewall = self.case.get("firewall", {})
-        for key in sorted(self.case["round_leaders"], key=int):
-            groups = [set(group) for group in self.case["round_partitions"][key]]
-            apart = [
-                (a, b)
-                for a in nodes
-                for b in nodes
-                if a != b and not any({a, b} <= group for group in groups)
+        for round_name in sorted(self.case["round_leaders"], key=int):
+            groups = [set(group) for group in self.case["round_partitions"][round_name]]
+            blocked = [
+                (sender, receiver)
+                for sender in nodes
+                for receiver in nodes
+                if sender != receiver and not any({sender, receiver} <= group for group in groups)
             ]
-            apart += [(int(a), b) for a, to in firewall.get(key, {}).items() for b in to]
-            pairs = [(self.name(a), self.name(b)) for a, b in apart]
-            quiet = {
+            for sender, receivers in firewall.get(round_name, {}).items():
+                blocked += [(int(sender), receiver) for receiver in receivers]
+            pairs = [(self.name(sender), self.name(receiver)) for sender, receiver in blocked]
+            lost_kinds = {
                 (self.name(node), kind)
                 for node in nodes
                 for kind in ("PrePrepare", "NewView")
-                if node not in self.case["round_leaders"][key]
+                if node not in self.case["round_leaders"][round_name]
             }
+
             self.world.cut(pairs)
-            self.world.lost_kinds |= quiet
+            self.world.lost_kinds |= lost_kinds
             self.world.run(self.world.now_ms + ROUND_MS, lambda: False)
-            self.world.lost_kinds -= quiet
+            self.world.lost_kinds -= lost_kinds
             self.world.uncut(pairs)
         self.finish()
 
@@ -71,15 +73,19 @@ class Scheduled(Simulation):
 @pytest.mark.slow
 def test_the_cluster_survives_the_independent_twins_schedules(conformance: Path) -> None:
     cases = (conformance / "bft_twins" / "scenarios.jsonl").read_text().splitlines()
-    convicted = moved = 0
+    convicted = 0
+    moved = 0
     for number, line in enumerate(cases):
         case = json.loads(line)
         liars = dict.fromkeys(range(case["twins"]), TWINS)
-        setting = Setting(case["nodes"], 30, 10, liars, (), Link(1, 10))
+        setting = Setting(
+            n=case["nodes"], operations=30, interval=10, liars=liars, faults=(), network=Link(1, 10)
+        )
         simulation = Scheduled(setting.scenario(number + 1), case)
         simulation.run_schedule()
         convicted += any(host.core.status().evidence for host in simulation.hosts if host.honest)
         moved += simulation.checker.views > 1
+
     print(f"bft_twins: {len(cases)} schedules, {moved} with view changes, {convicted} convicted 0")
     assert len(cases) >= 50
     assert moved > 10

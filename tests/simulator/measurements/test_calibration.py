@@ -20,13 +20,13 @@ def test_predictions_are_within_15_percent_at_the_median(protocol: Protocol) -> 
     comparisons = [
         compare(random_case(rng, n, protocol), seed) for n in SIZES for seed in range(CASES[n])
     ]
-    off = error_at_median(comparisons)
-    worst = max(comparisons, key=lambda one: one.error)
+    error = error_at_median(comparisons)
+    worst = max(comparisons, key=lambda comparison: comparison.error)
     print(
-        f"{protocol}: off by {off:.1%} at the median of {len(comparisons)} cases, "
+        f"{protocol}: off by {error:.1%} at the median of {len(comparisons)} cases, "
         f"{worst.error:.1%} at worst ({worst.predicted_ms:.0f} ms for {worst.measured_ms:.0f} ms)"
     )
-    assert off <= 0.15
+    assert error <= 0.15
 
 
 @pytest.mark.parametrize("protocol", ["pbft", "raft"])
@@ -34,9 +34,13 @@ def test_the_predicted_best_leader_is_faster_than_the_predicted_worst(
     protocol: Protocol,
 ) -> None:
     sites = ("Frankfurt", "Frankfurt", "Virginia", "Sydney")
-    turns = [Case(protocol, sites[k:] + sites[:k], "Frankfurt") for k in range(4)]
-    by_place = {case.answer_ms()[1]: case for case in turns}
-    best = compare(by_place[min(by_place)], 1)
-    worst = compare(by_place[max(by_place)], 1)
+    by_rank = {}
+    for leader in range(4):
+        case = Case(protocol, sites[leader:] + sites[:leader], "Frankfurt")
+        _, rank = case.answer_ms()
+        by_rank[rank] = case
+
+    best = compare(by_rank[min(by_rank)], seed=1)
+    worst = compare(by_rank[max(by_rank)], seed=1)
     assert best.measured_ms < worst.measured_ms
     assert best.predicted_ms < worst.predicted_ms

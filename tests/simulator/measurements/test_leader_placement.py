@@ -10,6 +10,7 @@ import pytest
 
 from dwcp.wire.records import Protocol
 from dwcp_replica.consensus.modes.predict import Costs, predict
+from dwcp_sim.measurements.calibration import Case
 from dwcp_sim.measurements.latency import wide_area
 from dwcp_sim.measurements.leader_placement import FalseDistances, FixedSites, RandomDistances
 from dwcp_sim.scenario import derive
@@ -20,8 +21,7 @@ CLIENT = "Frankfurt"
 
 
 def predicted_ms(protocol: Protocol, sites: tuple[str, ...], leader: int) -> float:
-    numbered = list(enumerate(sites))
-    delays = [[0.0 if i == j else float(wide_area(a, b)) for j, b in numbered] for i, a in numbered]
+    delays = Case(protocol, sites, CLIENT).delays_ms()
     client_ms = [float(wide_area(CLIENT, site)) for site in sites]
     costs = Costs(persist_ms=1)
     answer_ms = predict(protocol, leader, delays, costs=costs, client_ms=client_ms).answer_ms
@@ -31,7 +31,7 @@ def predicted_ms(protocol: Protocol, sites: tuple[str, ...], leader: int) -> flo
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("protocol", "sites", "way"),
+    ("protocol", "sites", "leaders"),
     [
         ("pbft", ("Sydney", "Frankfurt", "Frankfurt", "Virginia"), [0, 1]),
         ("pbft", ("Sydney", "Singapore", "Frankfurt", "Frankfurt"), [0, 1, 2]),
@@ -39,33 +39,35 @@ def predicted_ms(protocol: Protocol, sites: tuple[str, ...], leader: int) -> flo
     ],
 )
 def test_leadership_moves_to_the_member_with_the_lowest_latency(
-    protocol: Protocol, sites: tuple[str, ...], way: list[int]
+    protocol: Protocol, sites: tuple[str, ...], leaders: list[int]
 ) -> None:
     """Latency matches the prediction before and after the hand-over, which is a short pause."""
     sim = FixedSites(protocol, sites, client=CLIENT, operations=60, think_ms=1000, wait_ms=15_000)
     sim.world.run(45_000, lambda: False)
-    assert [move[0] for move in sim.moves] == way[:-1]
-    assert sim.primary() == way[-1]
-    first_ms = sim.moves[0][2]
-    last_ms = sim.moves[-1][2]
+    assert [move.leader for move in sim.moves] == leaders[:-1]
+    assert sim.primary() == leaders[-1]
     sim.stop_placing()
     sim.finish()
-    calls = [call for call in sim.clients[0].calls[1:] if call.returned_ms is not None]
-    took = [
-        (c.invoked_ms, c.returned_ms, c.returned_ms - c.invoked_ms) for c in calls if c.returned_ms
-    ]
-    before = median(ms for _, until_ms, ms in took if until_ms < first_ms)
-    after = median(ms for since_ms, _, ms in took if since_ms > last_ms + 2000)
-    meant = [predicted_ms(protocol, sites, leader) for leader in (way[0], way[-1])]
-    slowest = max(ms for _, _, ms in took)
+
+    answered = [call for call in sim.clients[0].calls[1:] if call.returned_ms]
+    spans = [(call.invoked_ms, call.returned_ms) for call in answered]
+    first_move_ms = sim.moves[0].time_ms
+    settled_ms = sim.moves[-1].time_ms + 2000
+    before_ms = median(end_ms - start_ms for start_ms, end_ms in spans if end_ms < first_move_ms)
+    after_ms = median(end_ms - start_ms for start_ms, end_ms in spans if start_ms > settled_ms)
+    slowest_ms = max(end_ms - start_ms for start_ms, end_ms in spans)
+
+    predicted_before_ms = predicted_ms(protocol, sites, leaders[0])
+    predicted_after_ms = predicted_ms(protocol, sites, leaders[-1])
     print(
-        f"{protocol}, {', '.join(sites)}: {before:.0f} ms ({meant[0]:.0f} predicted), then "
-        f"{after:.0f} ms ({meant[1]:.0f}); the slowest answer took {slowest} ms"
+        f"{protocol}, {', '.join(sites)}: "
+        f"{before_ms:.0f} ms ({predicted_before_ms:.0f} predicted), then "
+        f"{after_ms:.0f} ms ({predicted_after_ms:.0f}); the slowest answer took {slowest_ms} ms"
     )
-    assert abs(before - meant[0]) <= 0.15 * before
-    assert abs(after - meant[1]) <= 0.15 * after
-    assert after < 0.8 * before
-    assert slowest < before + 1000 * (len(way) - 1), "no time-out"
+    assert abs(before_ms - predicted_before_ms) <= 0.15 * before_ms
+    assert abs(after_ms - predicted_after_ms) <= 0.15 * after_ms
+    assert after_ms < 0.8 * before_ms
+    assert slowest_ms < before_ms + 1000 * (len(leaders) - 1), "no time-out"
 
 
 @pytest.mark.slow
@@ -83,13 +85,14 @@ def test_hand_overs_to_an_idle_liar_back_off() -> None:
         wait_ms=wait_ms,
     )
     sim.world.run(minutes * 60_000, lambda: False)
+
     view = sim.hosts[0].core.status().view
     turns = sum(sim.genesis.primary(led) == 1 for led in range(1, view + 1))
     print(f"{minutes} minutes: {turns} turns of the liar in {view} views, {len(sim.moves)} moves")
     assert 2 <= turns <= 1 + log2(minutes * 60_000 / wait_ms)
     for member in (0, 2, 3):
-        gave = [at_ms for who, _, at_ms in sim.moves if who == member]
-        assert all(after - before >= wait_ms for before, after in pairwise(gave))
+        moves_ms = [move.time_ms for move in sim.moves if move.leader == member]
+        assert all(after - before >= wait_ms for before, after in pairwise(moves_ms))
     calls = sim.clients[0].calls
     assert sum(call.returned_ms is not None for call in calls) >= 199, "nobody waits for long"
 

@@ -12,12 +12,17 @@ from dwcp_replica.consensus.modes.decide import Mode
 from dwcp_sim.measurements.mode_simulation import LIES, ModeSimulation, scenario
 from support.factor import scaled
 
-JOURNEY = ((1, Mode.DATACENTER), (25, Mode.HYBRID), (120, Mode.INTERNET), (1, Mode.DATACENTER))
+ROUND_TRIPS_AND_MODES = (
+    (1, Mode.DATACENTER),
+    (25, Mode.HYBRID),
+    (120, Mode.INTERNET),
+    (1, Mode.DATACENTER),
+)
 
 
 def lies_of(n: int, seed: int) -> dict[int, str]:
     rng = Random(f"{seed}/lies")
-    return {m: rng.choice(sorted(LIES)) for m in rng.sample(range(n), faults(n))}
+    return {member: rng.choice(sorted(LIES)) for member in rng.sample(range(n), faults(n))}
 
 
 @pytest.mark.slow
@@ -32,12 +37,14 @@ def test_modes_settle_under_load_despite_f_false_reports(n: int, seed: int) -> N
     simulation = ModeSimulation(
         scenario(seed, n, operations, think_ms=180_000 // operations), 1, lies
     )
-    for turn, (rtt_ms, mode) in enumerate(JOURNEY, 1):
+
+    for turn, (rtt_ms, mode) in enumerate(ROUND_TRIPS_AND_MODES, 1):
         simulation.move(rtt_ms)
         assert simulation.settle(mode), f"{mode} at {rtt_ms} ms, where {lies} lie"
         assert {host.store.modes.state.switches for host in simulation.hosts} == {turn}
         store = simulation.hosts[0].store
         assert store.modes.network(store.stamp_ms).rtt_us == rtt_ms * 1000
+
     simulation.stop_measuring()
     report = simulation.finish()
     assert report.epochs == 4, "Raft, and PBFT, and Raft again"
@@ -57,7 +64,7 @@ def test_modes_settle_under_load_despite_f_false_reports(n: int, seed: int) -> N
     ],
 )
 def test_noise_at_a_threshold_makes_no_mode_flap(n: int, threshold_ms: int, rounds: int) -> None:
-    """+-20 % in every measurement and f liars."""
+    """Every measurement is off by up to 20%, and f members lie."""
     policy = ModePolicy(detect=True, rtt_low_us=10_000, rtt_high_us=50_000, rate_bps=10**9)
     simulation = ModeSimulation(
         scenario(threshold_ms, n, operations=30, think_ms=10_000, policy=policy),

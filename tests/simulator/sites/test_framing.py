@@ -62,7 +62,8 @@ def test_a_settled_request_that_stays_in_the_backups_pools_does_not_count() -> N
     for sequence in range(2, 26):
         attack.leader.envelope(attack.request(1, sequence))
         # Each of these groups keeps the later requests in the pool for another heartbeat.
-        for _ in range((800 - attack.backups[0].core.status().pending) // FORWARD_AGAIN_MAX):
+        room = 800 - attack.backups[0].core.status().pending
+        for _ in range(room // FORWARD_AGAIN_MAX):
             rivals = (attack.request(1, sequence) for _ in range(FORWARD_AGAIN_MAX))
             group = Forward((attack.request(NO_SESSION), *rivals))
             for backup in attack.backups:
@@ -91,6 +92,7 @@ def test_a_refused_request_that_the_leader_still_remembers_does_not_count(
     too_early = [attack.request(1, sequence) for sequence in range(2, 6)]
     for request in too_early:
         order(request, refused=14)
+
     attack.open_session()
     revision = attack.leader.store.revision
     for request in too_early:
@@ -111,12 +113,14 @@ def test_refusals_that_restarted_members_have_forgotten_cost_only_one_view_chang
     for request in refused:
         attack.leader.envelope(request)
         attack.wait(50)
+
     for backup in attack.backups:
         backup.crash()
         backup.committed = backup.records.committed  # so that it does not replay the whole log
         backup.start()
         attack.wait(3000)
         assert not core_of(backup.core).pool.knows(refused[20].digest())
+
     attack.hostile.crash()
     for request in refused[:20]:
         for backup in attack.backups:

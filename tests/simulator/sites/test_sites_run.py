@@ -43,6 +43,7 @@ def test_a_site_that_tries_everything_is_evicted_and_replaced(
     )
     run = SitesSimulation(setting.scenario(1))
     run.run()
+
     names = [member.name for member in run.admin.newest().members]
     assert names == ["sim-s1-1", "sim-s2-2", "sim-s3-3", "sim-s4-4"]
     assert run.checker.refused["switch-sites"]
@@ -51,7 +52,8 @@ def test_a_site_that_tries_everything_is_evicted_and_replaced(
 
 def test_the_printed_command_repeats_a_run() -> None:
     scenario = derive_sites(2, 4)
-    result = CliRunner().invoke(sim, [*replay(scenario, 4).split()[2:], "-o", "json"])
+    options = replay(scenario, 4).removeprefix("dwcp sim ").split()
+    result = CliRunner().invoke(sim, [*options, "-o", "json"])
     assert msgspec.json.decode(result.stdout)["steps"] == SitesSimulation(scenario).run().steps
 
 

@@ -10,20 +10,20 @@ from dwcp_sim.world.network import Link, World
 
 
 def arrivals(world: World, count: int, size: int = 0) -> list[int]:
-    seen: list[int] = []
+    times_ms: list[int] = []
     for _ in range(count):
-        world.deliver(("a", "b"), size, lambda: seen.append(world.now_ms))
+        world.deliver(("a", "b"), size, lambda: times_ms.append(world.now_ms))
     world.run(world.now_ms + 10_000, lambda: False)
-    return seen
+    return times_ms
 
 
 def test_each_direction_has_its_own_delay() -> None:
     world = World(Random(1), links={("a", "b"): Link(40, 40)}, link=Link(3, 3))
-    seen: list[tuple[str, int]] = []
-    world.deliver(("a", "b"), 0, lambda: seen.append(("there", world.now_ms)))
-    world.deliver(("b", "a"), 0, lambda: seen.append(("back", world.now_ms)))
+    arrived: list[tuple[str, int]] = []
+    world.deliver(("a", "b"), 0, lambda: arrived.append(("there", world.now_ms)))
+    world.deliver(("b", "a"), 0, lambda: arrived.append(("back", world.now_ms)))
     world.run(100, lambda: False)
-    assert seen == [("back", 3), ("there", 40)]
+    assert arrived == [("back", 3), ("there", 40)]
 
 
 def test_a_narrow_link_makes_messages_queue() -> None:
@@ -83,13 +83,12 @@ def test_a_crash_keeps_at_most_a_prefix_of_the_unsynced_records() -> None:
     lengths = set()
     for seed in range(40):
         observed = ObservedDisk(seed)
-        observed.write(record(1), record(2), record(3))
+        written = [record(1), record(2), record(3)]
+        observed.write(*written)
         observed.disk.crash()
         observed.world.run(1000, lambda: False)
         assert observed.done == 0, "nothing that depends on it may happen"
-        assert (
-            observed.disk.records == [record(1), record(2), record(3)][: len(observed.disk.records)]
-        )
+        assert observed.disk.records == written[: len(observed.disk.records)]
         assert observed.reported == observed.disk.records
         assert observed.disk.mute is None
         lengths.add(len(observed.disk.records))
@@ -124,9 +123,9 @@ def test_a_log_damaged_in_the_middle_is_read_only() -> None:
     observed.write(record(1), record(2))
     observed.world.run(1000, lambda: False)
     observed.disk.damage(tail=False)
-    held = list(observed.disk.records)
+    intact = list(observed.disk.records)
     observed.write(record(3))
     observed.world.run(2000, lambda: False)
     assert observed.done == 2
-    assert observed.disk.records == held
+    assert observed.disk.records == intact
     assert observed.disk.mute == "damaged middle"

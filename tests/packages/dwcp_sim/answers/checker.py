@@ -26,7 +26,8 @@ class HonestAnswers:
             hashed = reply.hash
         question = (reply.request, basis_of(reply))
         answer = (reply.index, reply.revision, hashed)
-        self.compared += question in self._answers
+        if question in self._answers:
+            self.compared += 1
         if self._answers.setdefault(question, answer) != answer:
             raise Violation(f"basis: {name} signed a second honest answer at index {reply.index}")
 

@@ -66,12 +66,16 @@ class Framer:
         altered = [replace(witness, digests=(invented_digest,)) for witness in agreeing]
         never_said = replace(_proof(victim, truth, agreeing), false_answer=invented)
         proofs = [
+            # Too few witnesses, the same ones twice, or former members.
             _proof(victim, invented, lying),
             _proof(victim, invented, lying * 2),
             _proof(victim, invented, lying + _testimonies(victim, invented, retired)),
+            # Honest witnesses that have signed something else.
             _proof(victim, invented, lying + agreeing),
             _proof(victim, invented, lying + altered),
+            # Witnesses that agree with the victim.
             _proof(victim, truth, agreeing),
+            # A false answer that the victim has not signed.
             never_said,
             replace(never_said, accused=replace(victim.testimony, digests=(invented_digest,))),
         ]

@@ -139,19 +139,21 @@ class AnswersSimulation(Simulation):
     def _convicted(self) -> set[bytes]:
         return set.intersection(*map(reported_forgers, self._honest()))
 
-    def _free_forgers(self) -> list[str]:
+    def _unconvicted_forgers(self) -> list[str]:
         members = {member.identity for member in self.admin.newest().members}
-        free = members - self._convicted()
+        unconvicted = members - self._convicted()
         forgers = [host for host in self.hosts if isinstance(host.liar, Forger)]
-        return [host.name for host in forgers if host.identity in free]
+        return [host.name for host in forgers if host.identity in unconvicted]
 
     def _await_convictions(self) -> None:
         """Keep a client busy, because a proof lapses when its witnesses are replaced."""
         deadline_ms = self.world.now_ms + CONVICTION_MS
         client = self.clients[0]
-        while free := self._free_forgers():
+        while unconvicted := self._unconvicted_forgers():
             if self.world.now_ms >= deadline_ms:
-                raise Violation(f"forgery: {', '.join(free)} forged answers without a conviction")
+                raise Violation(
+                    f"forgery: {', '.join(unconvicted)} forged answers without a conviction"
+                )
             client.calls_left = 1
             client.release()
             self.world.run(self.world.now_ms + REQUEST_EVERY_MS, lambda: False)
@@ -164,6 +166,7 @@ class AnswersSimulation(Simulation):
         return Query(signer.public_key, body, sig, wants_basis=True)
 
     def _tap(self, host: Host) -> None:
+        """Let the hostile client see a member's answers, and keep its key for later."""
         self._signers[host] = host.signer
         if host.honest:
             host.reads.on_signed = self._collect
@@ -202,7 +205,8 @@ class AnswersSimulation(Simulation):
         retired = self._retired_signers()
         hostile_keys = {signer.public_key for signer in liars + retired}
         recent = statements[-self.n :]
-        victim = self._random.choice(self._random.choice((statements, recent)))
+        candidates = self._random.choice((statements, recent))
+        victim = self._random.choice(candidates)
         proofs = self._framer.accusations(victim, liars, retired)
         self._counts["accusations tried"] += len(proofs)
         for host in self._running():

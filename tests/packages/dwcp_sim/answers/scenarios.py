@@ -23,8 +23,8 @@ def derive_answers(
 ) -> Scenario:
     """Like `scenario.derive`, but f members always lie, and a hostile client has their keys."""
     rng = Random(f"{seed}/answers")
-    drawn = rng.choice((4, 4, 4, 4, 5, 7))
-    base = plan.derive(seed, n or drawn, operations, protocol)
+    drawn_size = rng.choice((4, 4, 4, 4, 5, 7))
+    base = plan.derive(seed, n or drawn_size, operations, protocol)
     liars = {member: lie for member, lie in base.liars.items() if rng.random() >= FORGERS_SHARE}
     honest = [member for member in range(base.n) if member not in liars]
     rng.shuffle(honest)

@@ -27,27 +27,29 @@ class Patches:
     def __init__(self) -> None:
         self._undo = ExitStack()
 
-    def set(self, where: Any, name: str, value: Any) -> Any:
+    def set(self, target: Any, name: str, value: Any) -> Any:
         """Change an attribute. Returns its old value."""
-        old = getattr(where, name)
-        is_inherited = isinstance(where, type) and name not in vars(where)
+        old = getattr(target, name)
+        is_inherited = isinstance(target, type) and name not in vars(target)
         if is_inherited:
-            self._undo.callback(delattr, where, name)
+            self._undo.callback(delattr, target, name)
         else:
-            self._undo.callback(setattr, where, name, old)
-        setattr(where, name, value)
+            self._undo.callback(setattr, target, name, old)
+        setattr(target, name, value)
         return old
 
-    def drop_records(self, where: Any, name: str, kind: type[Any]) -> None:
+    def drop_records(self, target: Any, name: str, kind: type[Any]) -> None:
         """Patch a function of the engine so that it never persists records of this kind."""
-        original = getattr(where, name)
+        original = getattr(target, name)
 
         def forgetting(core: Core, *arguments: Any) -> Any:
             result = original(core, *arguments)
-            core.out.records[:] = [r for r in core.out.records if not isinstance(r, kind)]
+            core.out.records[:] = [
+                record for record in core.out.records if not isinstance(record, kind)
+            ]
             return result
 
-        self.set(where, name, forgetting)
+        self.set(target, name, forgetting)
 
     def undo(self) -> None:
         """Restore all attributes."""
@@ -137,7 +139,11 @@ SearchSpace = Setting | Exploration
 
 def _tolerated_faults(scenario: Scenario) -> tuple[Fault, ...]:
     """The seed's faults without those that count towards f, because the liars already do."""
-    return tuple(f for f in scenario.faults if type(f).__name__ not in ("DamageLog", "LoseVolume"))
+    return tuple(
+        fault
+        for fault in scenario.faults
+        if type(fault).__name__ not in ("DamageLog", "LoseVolume")
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,15 +186,17 @@ def hunt(
     seed = first_seed - 1
     failure = ""
     with planted(bug):
-        while seed < bug.seeds_max and not failure and not (seed and stop()):
+        while seed < bug.seeds_max and not failure:
+            if seed > 0 and stop():
+                break
             seed += 1
             failure = _failure_of(bug.setting, seed)
     # any other error means that the planted change no longer fits the engine
     caught = failure.startswith(("Violation", "AssertionError"))
-    without = _failure_without_bugs(bug.setting, seed) if caught else ""
-    if without:
+    control_failure = _failure_without_bugs(bug.setting, seed) if caught else ""
+    if control_failure:
         caught = False
-        failure = f"fails without the bug too: {without}"
+        failure = f"fails without the bug too: {control_failure}"
     return HuntResult(bug.name, caught=caught, seeds=seed, seconds=0.0, failure=failure[:160])
 
 
@@ -216,14 +224,15 @@ def _failure_of(setting: SearchSpace, seed: int) -> str:
 def write_table(page: str, results: Sequence[HuntResult], commit: str, *, add: bool = False) -> str:
     """Return the page with a new table of results. With `add`, the rows of other bugs stay."""
     rows = _rows(between(page, "planted")) if add else {}
-    for one in results:
-        caught = "yes" if one.caught else "**no**"
-        rows[one.name] = (
-            f"| {one.name} | {caught} | {one.seeds} | {one.seconds:.1f} | {_cell(one.failure)} |"
+    for result in results:
+        caught = "yes" if result.caught else "**no**"
+        rows[result.name] = (
+            f"| {result.name} | {caught} | {result.seeds} | {result.seconds:.1f} "
+            f"| {_cell(result.failure)} |"
         )
     cells = [row.split(" | ") for row in rows.values()]
-    caught_count = sum(row[1] == "yes" for row in cells)
-    total_s = sum(float(row[3]) for row in cells)
+    caught_count = sum(verdict == "yes" for _, verdict, *_ in cells)
+    total_s = sum(float(seconds) for _, _, _, seconds, *_ in cells)
     head = (
         f"{caught_count} of {len(rows)} bugs were caught, in {total_s:.0f} s on one core; the last "
         f"run was at commit {commit} "

@@ -64,7 +64,10 @@ def recover_shortest(patches: Patches) -> None:
     """The next epoch starts from the shortest log in the SEALs."""
 
     def shortest(statements: list[Statement]) -> LogBranch:
-        return min((s.log for s in statements), key=lambda b: (b.tip.index, b.tip.hash))
+        return min(
+            (statement.log for statement in statements),
+            key=lambda branch: (branch.tip.index, branch.tip.hash),
+        )
 
     patches.set(values, "recover", shortest)
 
@@ -74,10 +77,12 @@ def acks_after_seal(patches: Patches) -> None:
     original = seals.seal_epoch
 
     def seal_epoch(core: Core, trigger: Any) -> None:
-        fresh = not core.phase.sealed
+        was_sealed = core.phase.sealed
         original(core, trigger)
-        for held in core.log.after(core.certificates.final) if fresh and core.mute is None else ():
-            core.out.broadcast(_vote(core, held.header))
+        if was_sealed or core.mute is not None:
+            return
+        for logged in core.log.after(core.certificates.final):
+            core.out.broadcast(_vote(core, logged.header))
 
     patches.set(seals, "seal_epoch", seal_epoch)
 
@@ -94,11 +99,13 @@ def seal_rebuilt(patches: Patches) -> None:
     def on_tick(core: Core) -> None:
         mine = core.ending.seal
         if mine is not None and core.mute is None and core.log.last > core.record.start_index:
-            parts = core.phase, core.checkpoints, core.certificates
-            core.phase, core.checkpoints = Phase(EpochPhase.CHANGING), Checkpoints(core.record)
-            core.certificates = Certificates(core.record.start_index)
+            # Build the new SEAL as if the replica had no checkpoint and no certificates.
+            forgetting = Patches()
+            forgetting.set(core, "phase", Phase(EpochPhase.CHANGING))
+            forgetting.set(core, "checkpoints", Checkpoints(core.record))
+            forgetting.set(core, "certificates", Certificates(core.record.start_index))
             core.ending.seal = seals.my_seal(core, mine.trigger)
-            core.phase, core.checkpoints, core.certificates = parts
+            forgetting.undo()
         original(core)
 
     patches.set(idle, "on_tick", on_tick)
@@ -244,8 +251,8 @@ SHORT_SEALS: Final = Setting(
     liars={2: "short-seal"},
     faults=tuple(
         fault
-        for member, at in ((3, 200), (1, 700), (0, 1200), (3, 1700), (1, 2200))
-        for fault in (Refresh(at), Cut((member,), at - 100, 200))
+        for member, at_ms in ((3, 200), (1, 700), (0, 1200), (3, 1700), (1, 2200))
+        for fault in (Refresh(at_ms), Cut((member,), at_ms - 100, 200))
     ),
     network=Link(1, 10),
 )

@@ -40,8 +40,8 @@ def slot_outcome_recounted(patches: Patches) -> None:
     def decided(core: Core) -> CertifiedRecord | None:
         outcome = core.ending.slot.outcome
         if outcome is not None:
-            held = slot.certificate_of(core, "slot-commit", outcome.view, outcome.value)
-            assert held is not None, "the votes of an outcome are kept"
+            certificate = slot.certificate_of(core, "slot-commit", outcome.view, outcome.value)
+            assert certificate is not None, "the votes of an outcome are kept"
         return original(core)
 
     patches.set(slot, "decided", decided)

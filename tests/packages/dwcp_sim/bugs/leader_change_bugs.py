@@ -43,7 +43,7 @@ def slot_prepared_not_the_highest(patches: Patches) -> None:
     """A new view of the slot continues with the value that was prepared first instead of last."""
 
     def lowest_prepared(changes: Sequence[SlotChange]) -> SlotCertificate | None:
-        shown = [c.prepared for c in changes if c.prepared is not None]
+        shown = [change.prepared for change in changes if change.prepared is not None]
         return min(shown, key=lambda certificate: certificate.view, default=None)
 
     patches.set(slot, "highest_prepared", lowest_prepared)
@@ -65,8 +65,10 @@ def slot_agrees_on_the_start(patches: Patches) -> None:
         return slot_signing_bytes(scope, kind, epoch, view, start_of(value))
 
     def matching(self: SlotVotes, view: int, value: bytes) -> list[SlotVote]:
-        votes = (own.get(view) for _, own in sorted(self._votes.items()))
-        return [v for v in votes if v is not None and start_of(v.value) == start_of(value)]
+        votes = (by_view.get(view) for _, by_view in sorted(self._votes.items()))
+        return [
+            vote for vote in votes if vote is not None and start_of(vote.value) == start_of(value)
+        ]
 
     value_of = values.value_of
 
@@ -76,8 +78,8 @@ def slot_agrees_on_the_start(patches: Patches) -> None:
             starts[value.record.hash()] = value.record.start_hash
         return value
 
-    for signs in (slot, epoch_chain, scene_builder):
-        patches.set(signs, "slot_signing_bytes", signing_bytes)
+    for module in (slot, epoch_chain, scene_builder):
+        patches.set(module, "slot_signing_bytes", signing_bytes)
     patches.set(SlotVotes, "matching", matching)
     patches.set(values, "value_of", noted)
 
@@ -110,12 +112,14 @@ def certificate_before_term(patches: Patches) -> None:
     """The next epoch starts from the longest certified chain, whatever its term."""
 
     def recover(statements: Sequence[Statement]) -> LogBranch:
-        chains = [s.log for s in statements]
-        certified = [s.certified for s in statements if s.certified is not None]
+        chains = [statement.log for statement in statements]
+        certified = [
+            statement.certified for statement in statements if statement.certified is not None
+        ]
         if certified:
-            bound = max(certified, key=lambda b: (b.tip.index, b.tip.hash)).tip
+            bound = max(certified, key=lambda branch: (branch.tip.index, branch.tip.hash)).tip
             chains = [chain for chain in (*chains, *certified) if chain.contains(bound)]
-        return max(chains, key=lambda b: (b.tip.term, b.tip.index, b.tip.hash))
+        return max(chains, key=lambda branch: (branch.tip.term, branch.tip.index, branch.tip.hash))
 
     patches.set(values, "recover", recover)
     patches.set(invariants, "recover", recover)
@@ -126,11 +130,13 @@ def commits_of_two_terms_mixed(patches: Patches) -> None:
 
     def commit_upto(core: Core, index: int) -> None:
         core.certificates.prepared = index
-        for held in core.log.after(core.certificates.final, index) if core.mute is None else ():
-            signed = vote_signing_bytes(core.membership.scope, "commit", held.header)
-            mine = Commit(held.header, core.me, core.signer.sign(signed))
+        if core.mute is not None:
+            return
+        for logged in core.log.after(core.certificates.final, index):
+            signed = vote_signing_bytes(core.membership.scope, "commit", logged.header)
+            mine = Commit(logged.header, core.me, core.signer.sign(signed))
             core.certificates.commits.add(
-                core.me, VerifiedVote(held.header, held.hash, b"", mine.sig)
+                core.me, VerifiedVote(logged.header, logged.hash, b"", mine.sig)
             )
             core.out.broadcast(mine)
 
@@ -152,9 +158,11 @@ def committed_only_checkpoints(patches: Patches) -> None:
 
     def commit_upto(core: PbftCore, index: int) -> None:
         original(core, index)
-        top = index - index % core.record.settings.checkpoint_interval
-        core.out.entries += [held.entry for held in core.log.after(core.execution.emitted, top)]
-        core.execution.emitted = max(core.execution.emitted, top)
+        checkpoint_index = index - index % core.record.settings.checkpoint_interval
+        core.out.entries += [
+            logged.entry for logged in core.log.after(core.execution.emitted, checkpoint_index)
+        ]
+        core.execution.emitted = max(core.execution.emitted, checkpoint_index)
 
     patches.set(normal, "commit_upto", commit_upto)
 
@@ -168,24 +176,26 @@ def _shown_certificates(patches: Patches, judge: Callable[[RaftCore, Point | Non
     request = election.request
     objection = election.objection
 
-    def asks(core: RaftCore, campaign: Any) -> Any:
+    def noting_request(core: RaftCore, campaign: Any) -> Any:
         key = (core.me, campaign.term, core.log.last)
         shown[key] = election.highest_certified(core)
         return request(core, campaign)
 
-    def objects(core: RaftCore, sender: int, message: Any) -> str | None:
+    def judging_objection(core: RaftCore, sender: int, message: Any) -> str | None:
         reason = objection(core, sender, message)
         last = election.shown_tip(core, message).index
         if reason not in (None, "log-behind", "certificate-above", "certificate-missing"):
             return reason
-        will_do = judge(core, shown.get((sender, message.term, last)))
-        return reason if will_do is None else None if will_do else "certificate-behind"
+        is_acceptable = judge(core, shown.get((sender, message.term, last)))
+        if is_acceptable is None:
+            return reason
+        return None if is_acceptable else "certificate-behind"
 
-    patches.set(election, "request", asks)
-    patches.set(election, "objection", objects)
+    patches.set(election, "request", noting_request)
+    patches.set(election, "objection", judging_objection)
 
 
-def _place(point: Point | None) -> tuple[int, int]:
+def _rank(point: Point | None) -> tuple[int, int]:
     return (0, 0) if point is None else (point.term, point.index)
 
 
@@ -194,7 +204,7 @@ def certificate_before_log(patches: Patches) -> None:
 
     def judge(core: RaftCore, theirs: Point | None) -> bool | None:
         mine = election.highest_certified(core)
-        return None if _place(theirs) == _place(mine) else _place(theirs) > _place(mine)
+        return None if _rank(theirs) == _rank(mine) else _rank(theirs) > _rank(mine)
 
     _shown_certificates(patches, judge)
 
@@ -203,7 +213,7 @@ def certificate_at_least_mine(patches: Patches) -> None:
     """A candidate needs a certificate that is at least as high as the voter's."""
 
     def judge(core: RaftCore, theirs: Point | None) -> bool | None:
-        return False if _place(theirs) < _place(election.highest_certified(core)) else None
+        return False if _rank(theirs) < _rank(election.highest_certified(core)) else None
 
     _shown_certificates(patches, judge)
 

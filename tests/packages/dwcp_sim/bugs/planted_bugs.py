@@ -79,7 +79,7 @@ MUTED: Final = Setting(
 CENSORED: Final = Setting(n=4, liars={0: "censor"}, faults=())
 BAD_LINK: Final = Flap(2, (0,), at_ms=300, for_ms=900, down_ms=900, up_ms=0, outbound=True)
 ONE_LINK_DOWN: Final = Setting(n=4, liars={}, faults=(BAD_LINK,), network=Link())
-LURED: Final = Setting(
+LURED_OUT_OF_THE_VIEW: Final = Setting(
     n=4,
     liars={3: "divide"},
     faults=(BAD_LINK, Cut((1,), 600, 1800, inbound=False)),
@@ -101,12 +101,12 @@ READING_BEHIND: Final = replace(READING, faults=(Cut((1,), 300, FAULTS_MS - 300)
 MIXED_READS: Final = replace(READING, liars={2: "mixed-reads"})
 READING_AGAIN: Final = replace(
     READING,
-    faults=(*READING_LOSS, *(Crash(0, at, 5) for at in range(150, 2400, 150))),
+    faults=(*READING_LOSS, *(Crash(0, at_ms, 5) for at_ms in range(150, 2400, 150))),
     network=Link(1, 40),
 )
 READING_AND_SWITCHING: Final = replace(
     READING,
-    faults=(*READING_LOSS, *(Refresh(at) for at in range(200, 2200, 250))),
+    faults=(*READING_LOSS, *(Refresh(at_ms) for at_ms in range(200, 2200, 250))),
 )
 RAFT: Final = Setting(protocol="raft")
 RAFT_RESTARTS: Final = replace(RESTARTS, protocol="raft")
@@ -319,8 +319,13 @@ _BUGS: Final[tuple[tuple[str, Callable[[Patches], None], Setting, int], ...]] = 
     ("primary-never-suspected", restart_bugs.primary_never_suspected, lying("silent"), 5),
     ("waiting-requests-not-timed", restart_bugs.waiting_requests_not_timed, CENSORED, 10),
     ("view-left-without-a-quorum", restart_bugs.view_left_without_a_quorum, ONE_LINK_DOWN, 3),
-    ("lured-member-not-followed", restart_bugs.lured_member_not_followed, LURED, 30),
-    ("view-change-never-resent", restart_bugs.view_change_never_resent, LURED, 40),
+    (
+        "lured-member-not-followed",
+        restart_bugs.lured_member_not_followed,
+        LURED_OUT_OF_THE_VIEW,
+        30,
+    ),
+    ("view-change-never-resent", restart_bugs.view_change_never_resent, LURED_OUT_OF_THE_VIEW, 40),
     ("raft-final-after-one-round", raft_bugs.final_after_one_round, RAFT, 60),
     ("raft-cert-ack-quorum-2f", raft_bugs.cert_ack_quorum_2f, RAFT, 60),
     ("raft-old-term-acks-count", raft_bugs.old_term_acks_count, RAFT, 200),

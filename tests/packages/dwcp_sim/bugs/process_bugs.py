@@ -24,12 +24,12 @@ def clock_read_twice(patches: Patches) -> None:
     """The engine's clock goes back, because it subtracts a pause that it measured too late."""
 
     def engine_time_ms(self: Process, clock_ms: int) -> int:
-        mine = vars(self)
+        attributes = vars(self)
         late_ms = clock_ms - self.due_ms
         if late_ms > LATE_S * 1000:
-            mine["deaf_ms"] = mine.get("deaf_ms", 0) + late_ms
+            attributes["deaf_ms"] = attributes.get("deaf_ms", 0) + late_ms
         self.read(clock_ms)
-        now_ms = clock_ms - int(mine.get("deaf_ms", 0))
+        now_ms = clock_ms - int(attributes.get("deaf_ms", 0))
         self.behind_ms = clock_ms - now_ms
         return now_ms
 

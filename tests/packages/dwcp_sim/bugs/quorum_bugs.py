@@ -148,10 +148,12 @@ def second_proposal_replaces_the_first(patches: Patches) -> None:
 
     def on_pre_prepare(core: PbftCore, sender: int, message: Any) -> None:
         header = message.entry.header
-        held = core.log.at(header.index)
-        other = held is not None and held.hash != header.hash() and header.term == core.view.number
+        logged = core.log.at(header.index)
+        is_rival = (
+            logged is not None and logged.hash != header.hash() and header.term == core.view.number
+        )
         if (
-            other
+            is_rival
             and header.index > core.certificates.final
             and core.log.last == header.index
             and core.phase.active
@@ -196,11 +198,13 @@ def catch_up_without_certificate(patches: Patches) -> None:
     original = catchup.chain_fault
 
     def chain_fault(core: Core, message: Any) -> str | None:
-        holds = patches.set(Membership, "is_valid_certificate", lambda _self, _certificate: True)
+        real_check = patches.set(
+            Membership, "is_valid_certificate", lambda _self, _certificate: True
+        )
         try:
             return original(core, message)
         finally:
-            Membership.is_valid_certificate = holds  # type: ignore[method-assign]
+            Membership.is_valid_certificate = real_check  # type: ignore[method-assign]
 
     patches.set(catchup, "chain_fault", chain_fault)
 

@@ -28,7 +28,7 @@ from dwcp_replica.consensus.raft.state import RaftCore, StagedEntries
 from dwcp_replica.consensus.rules import evidence, tally
 from dwcp_replica.consensus.state.phase import EpochPhase, Step
 from dwcp_runtime.wire.log import Entry
-from dwcp_runtime.wire.peer import Append, Commit, Prepare, Vote, VoteRequest
+from dwcp_runtime.wire.peer import Append, Commit, Prepare, VoteRequest
 from dwcp_sim.bugs.bug_hunt import Patches
 
 # --- certificates --------------------------------------------------------------------------------
@@ -71,9 +71,10 @@ def old_term_acks_count(patches: Patches) -> None:
 
     def on_appended(core: RaftCore, sender: int, message: Any) -> None:
         original(core, sender, message)
-        held = sorted((p.match for p in core.raft.leader.progress.values()), reverse=True)
         inherited = core.view.start - 1
-        if not role.leads(core) or len(held) < core.q - 1 or held[core.q - 2] < inherited:
+        followers = core.raft.leader.progress.values()
+        holders = 1 + sum(progress.match >= inherited for progress in followers)
+        if not role.leads(core) or holders < core.q:
             return
         logged = core.log.at(inherited)
         if logged is not None and inherited > core.certificates.final:
@@ -97,13 +98,13 @@ def cert_ack_without_acked_log(patches: Patches) -> None:
     patches.set(follower_role, "take_certificates", take_certificates)
 
 
-def _also_when_older(patches: Patches, then: Any) -> None:
+def _on_append_of_older_term(patches: Patches, react: Any) -> None:
     """Call a function when a message from the leader of an older term arrives."""
     original = follower_role.on_append
 
     def on_append(core: RaftCore, sender: int, message: Append) -> None:
         if message.term < core.view.number and core.mute is None:
-            then(core, sender, message)
+            react(core, sender, message)
         original(core, sender, message)
 
     patches.set(follower_role, "on_append", on_append)
@@ -112,27 +113,27 @@ def _also_when_older(patches: Patches, then: Any) -> None:
 def cert_ack_in_an_older_term(patches: Patches) -> None:
     """A replica sends cert-acks in a term after it has voted in a later one."""
 
-    def then(core: RaftCore, sender: int, message: Append) -> None:
+    def react(core: RaftCore, sender: int, message: Append) -> None:
         for certificate in message.certificates:
             header = certificate.header
             if certificate.kind == "prepare" and core.log.hash_at(header.index) == header.hash():
                 signed = vote_signing_bytes(core.membership.scope, "commit", header)
                 core.out.send(sender, Commit(header, core.me, core.signer.sign(signed)))
 
-    _also_when_older(patches, then)
+    _on_append_of_older_term(patches, react)
 
 
 def ack_in_an_older_term(patches: Patches) -> None:
     """A replica acknowledges entries in a term after it has voted in a later one."""
 
-    def then(core: RaftCore, sender: int, message: Append) -> None:
+    def react(core: RaftCore, sender: int, message: Append) -> None:
         for entry in message.entries:
             if entry.header.prev == core.log.tip.hash and core.log.tip.term <= entry.header.term:
                 core.append(entry)
                 signed = vote_signing_bytes(core.membership.scope, "prepare", entry.header)
                 core.out.send(sender, Prepare(entry.header, core.me, core.signer.sign(signed)))
 
-    _also_when_older(patches, then)
+    _on_append_of_older_term(patches, react)
 
 
 def same_term_overwrite(patches: Patches) -> None:
@@ -146,10 +147,8 @@ def same_term_overwrite(patches: Patches) -> None:
             and entry.header.term == core.view.number
         ):
             core.truncate(index - 1)
-            core.certificates.highest_prepared, core.certificates.prepared = (
-                None,
-                core.certificates.final,
-            )
+            core.certificates.highest_prepared = None
+            core.certificates.prepared = core.certificates.final
             core.certificates.prepares.clear()
         return original(core, entry)
 
@@ -221,7 +220,8 @@ def votes_do_not_bind_the_log(patches: Patches) -> None:
         kept = follower_role.staged(core)
         if certificate is None:
             return "start"
-        keep, entries = (below.index, []) if kept is None else (kept.above, list(kept.entries))
+        keep = below.index if kept is None else kept.above
+        entries = [] if kept is None else list(kept.entries)
         if keep < core.certificates.final:
             core.halt(
                 f"term {term} does not extend what is final here at {core.certificates.final}"
@@ -278,8 +278,13 @@ def two_votes_in_a_term(patches: Patches) -> None:
 
     def objection(core: RaftCore, sender: int, message: VoteRequest) -> str | None:
         record = core.raft.terms.wal_record
-        again = record is not None and record.vote is not None and record.term == message.term
-        if again and core.view.number == message.term and not message.pre and not core.phase.active:
+        has_voted = record is not None and record.vote is not None and record.term == message.term
+        if (
+            has_voted
+            and core.view.number == message.term
+            and not message.pre
+            and not core.phase.active
+        ):
             core.view.restore(core.view.number - 1)
         return original(core, sender, message)
 
@@ -288,14 +293,7 @@ def two_votes_in_a_term(patches: Patches) -> None:
 
 def vote_not_durable(patches: Patches) -> None:
     """A replica forgets its vote after a restart."""
-    original = election.give_vote
-
-    def give_vote(core: RaftCore, term: int, last: Point) -> Vote:
-        vote = original(core, term, last)
-        core.out.records[:] = [r for r in core.out.records if not isinstance(r, TermRecord)]
-        return vote
-
-    patches.set(election, "give_vote", give_vote)
+    patches.drop_records(election, "give_vote", TermRecord)
 
 
 def leader_resumes_its_term(patches: Patches) -> None:
@@ -350,7 +348,7 @@ def parts_compared_by_position(patches: Patches) -> None:
     """Entries of a new term that arrive in parts are not compared with those from catch-up."""
     entries_for = leader_role.entries_for
 
-    def one(core: RaftCore, progress: Progress) -> list[Entry]:
+    def first_entry_only(core: RaftCore, progress: Progress) -> list[Entry]:
         return entries_for(core, progress)[:1]
 
     def staged(core: RaftCore) -> StagedEntries | None:
@@ -362,7 +360,7 @@ def parts_compared_by_position(patches: Patches) -> None:
     def skip_known(_self: Log, above: int, entries: list[LogEntry]) -> tuple[int, list[LogEntry]]:
         return above, entries
 
-    patches.set(leader_role, "entries_for", one)
+    patches.set(leader_role, "entries_for", first_entry_only)
     patches.set(follower_role, "staged", staged)
     patches.set(Log, "skip_known", skip_known)
 

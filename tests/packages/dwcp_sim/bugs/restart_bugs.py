@@ -108,7 +108,10 @@ def new_view_drops_prepared(patches: Patches) -> None:
     """A new view starts from the shortest log."""
 
     def shortest(statements: list[Statement]) -> LogBranch:
-        return min((s.log for s in statements), key=lambda b: (b.tip.index, b.tip.hash))
+        return min(
+            (statement.log for statement in statements),
+            key=lambda branch: (branch.tip.index, branch.tip.hash),
+        )
 
     patches.set(elections, "recover", shortest)
 
@@ -117,7 +120,10 @@ def recover_by_length_first(patches: Patches) -> None:
     """A new view starts from the longest log, whatever its term."""
 
     def longest(statements: list[Statement]) -> LogBranch:
-        return max((s.log for s in statements), key=lambda b: (b.tip.index, b.tip.hash))
+        return max(
+            (statement.log for statement in statements),
+            key=lambda branch: (branch.tip.index, branch.tip.hash),
+        )
 
     patches.set(elections, "recover", longest)
 
@@ -126,8 +132,8 @@ def recover_without_prepared(patches: Patches) -> None:
     """A new view starts from the longest log of the last term and ignores certificates."""
 
     def by_term(statements: list[Statement]) -> LogBranch:
-        logs = [s.log for s in statements]
-        return max(logs, key=lambda b: (b.tip.term, b.tip.index, b.tip.hash))
+        logs = [statement.log for statement in statements]
+        return max(logs, key=lambda branch: (branch.tip.term, branch.tip.index, branch.tip.hash))
 
     patches.set(elections, "recover", by_term)
 
@@ -137,7 +143,7 @@ def recover_without_checkpoints(patches: Patches) -> None:
     original = recover_rule.recover
 
     def recover(statements: list[Statement]) -> LogBranch:
-        return original([replace(s, checkpoint=None) for s in statements])
+        return original([replace(statement, checkpoint=None) for statement in statements])
 
     patches.set(elections, "recover", recover)
 
@@ -225,7 +231,9 @@ def votes_in_an_abandoned_view(patches: Patches) -> None:
 
     def start(core: PbftCore, view: int, reason: ViewChangeReason) -> None:
         original(core, view, reason)
-        for logged in core.log.after(core.certificates.final) if core.mute is None else ():
+        if core.mute is not None:
+            return
+        for logged in core.log.after(core.certificates.final):
             signed = vote_signing_bytes(core.membership.scope, "prepare", logged.header)
             core.out.broadcast(Prepare(logged.header, core.me, core.signer.sign(signed)))
 

@@ -26,10 +26,10 @@ from dwcp_sim.sites.unfair import FAVOR
 from dwcp_sim.world.network import Link
 
 
-def _wrap(patches: Patches, where: Any, name: str, wrong: Callable[..., Any]) -> None:
+def _wrap(patches: Patches, target: Any, name: str, replacement: Callable[..., Any]) -> None:
     """Replace a function by one that gets the original as its first argument."""
-    original = getattr(where, name)
-    patches.set(where, name, lambda *arguments: wrong(original, *arguments))
+    original = getattr(target, name)
+    patches.set(target, name, lambda *arguments: replacement(original, *arguments))
 
 
 def _overlook(patches: Patches, rule: str, words: str = "") -> None:
@@ -47,7 +47,12 @@ def _overlook(patches: Patches, rule: str, words: str = "") -> None:
 
 def policy_without_quorum(patches: Patches) -> None:
     """A policy needs one approval less."""
-    _wrap(patches, site_rules, "approvals_missing", lambda old, *args: max(0, old(*args) - 1))
+    _wrap(
+        patches,
+        site_rules,
+        "approvals_missing",
+        lambda original, *args: max(0, original(*args) - 1),
+    )
 
 
 def site_counts_twice(patches: Patches) -> None:
@@ -61,13 +66,19 @@ def approvals_unverified(patches: Patches) -> None:
 
 
 def _approval_without(patches: Patches, field: str) -> None:
-    def problem(old: Any, genesis: bytes, current: Any, order: SitesOrder, verifier: Any) -> Any:
-        fitting = {field: (current if field == "current" else order.policy).hash()}
-        approvals = tuple(replace(one, **fitting) for one in order.approvals)
-        return old(genesis, current, replace(order, approvals=approvals), verifier)
+    """Let approvals neither sign this field nor be checked against it."""
 
-    blank = {field: ZERO_HASH}
-    _wrap(patches, Approval, "signing_bytes", lambda old, one, g: old(replace(one, **blank), g))
+    def problem(
+        original: Any, genesis: bytes, current: Any, order: SitesOrder, verifier: Any
+    ) -> Any:
+        fitting = {field: (current if field == "current" else order.policy).hash()}
+        approvals = tuple(replace(approval, **fitting) for approval in order.approvals)
+        return original(genesis, current, replace(order, approvals=approvals), verifier)
+
+    def signing_bytes(original: Any, approval: Approval, genesis: bytes) -> Any:
+        return original(replace(approval, **{field: ZERO_HASH}), genesis)
+
+    _wrap(patches, Approval, "signing_bytes", signing_bytes)
     _wrap(patches, site_rules, "approvals_problem", problem)
 
 
@@ -83,7 +94,11 @@ def approval_under_any_policy(patches: Patches) -> None:
 
 def approval_for_any_cluster(patches: Patches) -> None:
     """An approval does not name the cluster."""
-    _wrap(patches, Approval, "signing_bytes", lambda old, one, _genesis: old(one, ZERO_HASH))
+
+    def signing_bytes(original: Any, approval: Approval, _genesis: bytes) -> Any:
+        return original(approval, ZERO_HASH)
+
+    _wrap(patches, Approval, "signing_bytes", signing_bytes)
 
 
 def policy_version_falls(patches: Patches) -> None:
@@ -104,15 +119,19 @@ def switch_backdated(patches: Patches) -> None:
 def approvals_expire_by_wall_clock(patches: Patches) -> None:
     """Members compare the expiry of an order with their wall clocks."""
 
-    def possible(old: Any, self: SiteOrders, core: Any) -> Any:
-        return (one for one in old(self, core) if one[0].expires_ms >= core.clock.wall_ms)
+    def possible(original: Any, self: SiteOrders, core: Any) -> Any:
+        for order, members in original(self, core):
+            if order.expires_ms >= core.clock.wall_ms:
+                yield order, members
 
     _wrap(patches, SiteOrders, "possible", possible)
 
 
 def every_site_has_a_veto(patches: Patches) -> None:
     """A new policy needs a list of every site."""
-    _wrap(patches, site_rules, "lists_needed", lambda old, _sites, policy: old(None, policy))
+    _wrap(
+        patches, site_rules, "lists_needed", lambda original, _sites, policy: original(None, policy)
+    )
 
 
 def new_site_key_does_not_sign(patches: Patches) -> None:
@@ -128,10 +147,10 @@ def policy_unchecked(patches: Patches) -> None:
 def leader_chooses_protocol(patches: Patches) -> None:
     """The SWITCH for an order of sites may name any protocol."""
 
-    def fault(old: Any, membership: Any, switch: Any) -> Any:
+    def fault(original: Any, membership: Any, switch: Any) -> Any:
         if isinstance(switch, SitesSwitch):
             switch = replace(switch, protocol=membership.record.protocol)
-        return old(membership, switch)
+        return original(membership, switch)
 
     _wrap(patches, proposals, "switch_fault", fault)
 
@@ -144,12 +163,12 @@ def first_policy_without_admin(patches: Patches) -> None:
 def admin_key_survives_policy(patches: Patches) -> None:
     """The admin key stays in the record."""
 
-    def changed_by(old: Any, record: Any, switch: Any) -> Any:
+    def changed_by(original: Any, record: Any, switch: Any) -> Any:
         order = replace(switch.order, admin_change=None)
-        return old(record, replace(switch, order=order))
+        return original(record, replace(switch, order=order))
 
-    def fields(old: Any, *arguments: Any) -> Any:
-        return {name: value for name, value in old(*arguments).items() if name != "admin"}
+    def fields(original: Any, *arguments: Any) -> Any:
+        return {name: value for name, value in original(*arguments).items() if name != "admin"}
 
     _wrap(patches, records, "changed_by", changed_by)
     _wrap(patches, Sites, "record_fields", fields)
@@ -196,10 +215,10 @@ def expiring_orders_timed(patches: Patches) -> None:
 def incomplete_orders_kept(patches: Patches) -> None:
     """Members keep and time an order that still lacks approvals."""
 
-    def take(old: Any, self: SiteOrders, core: Any, order: SitesOrder) -> Any:
+    def take(original: Any, self: SiteOrders, core: Any, order: SitesOrder) -> Any:
         if order.approvals and not core.leads:
             self.orders[""] = (order, core.record.members)
-        return old(self, core, order)
+        return original(self, core, order)
 
     _wrap(patches, SiteOrders, "_take", take)
 
@@ -207,9 +226,9 @@ def incomplete_orders_kept(patches: Patches) -> None:
 def learners_before_the_check(patches: Patches) -> None:
     """An invalid order admits learners too."""
 
-    def take(old: Any, self: SiteOrders, core: Any, order: SitesOrder) -> Any:
+    def take(original: Any, self: SiteOrders, core: Any, order: SitesOrder) -> Any:
         self._admit(core, order)
-        return old(self, core, order)
+        return original(self, core, order)
 
     _wrap(patches, SiteOrders, "_take", take)
 
@@ -274,7 +293,11 @@ def member_changes_key(patches: Patches) -> None:
 
 def thief_blocks_new_site_key(patches: Patches) -> None:
     """The list of a new site key must follow the last list of the stolen one."""
-    _wrap(patches, site_rules, "succession_problem", lambda old, s, _, one: old(s, s.policy, one))
+
+    def problem(original: Any, sites: Sites, _new_policy: Any, site_list: Any) -> Any:
+        return original(sites, sites.policy, site_list)
+
+    _wrap(patches, site_rules, "succession_problem", problem)
 
 
 def site_changes_unlimited(patches: Patches) -> None:
@@ -309,7 +332,11 @@ def version_by_quorum(patches: Patches) -> None:
 
 def offers_never_expire(patches: Patches) -> None:
     """An offer still counts long after a rollback."""
-    _wrap(patches, triggers, "has_all_offers", lambda old, r, s: old(r, replace(s, stamp_ms=0)))
+
+    def has_all_offers(original: Any, record: Any, switch: Any) -> Any:
+        return original(record, replace(switch, stamp_ms=0))
+
+    _wrap(patches, triggers, "has_all_offers", has_all_offers)
 
 
 def offers_outlive_the_epoch(patches: Patches) -> None:
@@ -319,7 +346,11 @@ def offers_outlive_the_epoch(patches: Patches) -> None:
 
 def offers_unverified(patches: Patches) -> None:
     """Nobody checks who has signed an offer."""
-    patches.set(triggers, "is_valid_offer", lambda m, offer: offer.version > m.record.version)
+    patches.set(
+        triggers,
+        "is_valid_offer",
+        lambda membership, offer: offer.version > membership.record.version,
+    )
 
 
 def version_falls(patches: Patches) -> None:
@@ -334,9 +365,9 @@ def version_falls(patches: Patches) -> None:
 def highest_offer_wins(patches: Patches) -> None:
     """The next epoch has the highest of the offered versions."""
 
-    def changed_by(old: Any, record: Any, switch: Any) -> Any:
+    def changed_by(original: Any, record: Any, switch: Any) -> Any:
         highest = max(switch.offers, key=lambda offer: offer.version)
-        return old(record, replace(switch, offers=(highest,)))
+        return original(record, replace(switch, offers=(highest,)))
 
     _wrap(patches, records, "changed_by", changed_by)
     old_code_continues(patches)  # otherwise all members stop before any has stored the record
@@ -345,9 +376,9 @@ def highest_offer_wins(patches: Patches) -> None:
 def offers_at_once(patches: Patches) -> None:
     """New code offers its version as soon as it starts."""
 
-    def on_tick(old: Any, self: VersionOffers, core: Any) -> None:
+    def on_tick(original: Any, self: VersionOffers, core: Any) -> None:
         self._due_ms = self._due_ms or 0
-        old(self, core)
+        original(self, core)
 
     _wrap(patches, VersionOffers, "on_tick", on_tick)
 
@@ -373,8 +404,8 @@ def _calm(
 ) -> Setting:
     """Four sites on a good network, with one attack by `site`. Site 2 makes the honest changes."""
     faults = [
-        SiteChange(one, 10 + 250 * turn, 2) if isinstance(one, str) else one
-        for turn, one in enumerate(events)
+        SiteChange(event, 10 + 250 * turn, 2) if isinstance(event, str) else event
+        for turn, event in enumerate(events)
     ]
     return Setting(
         n=4,

@@ -9,7 +9,7 @@ from typing import Any
 
 from dwcp_replica.consensus import replica, tables
 from dwcp_replica.consensus.core import Core
-from dwcp_replica.consensus.effects import Record
+from dwcp_replica.consensus.effects import BranchRecord, Record, ViewChangeRecord
 from dwcp_replica.consensus.rules import collection
 from dwcp_replica.consensus.transfer import state_transfer
 from dwcp_replica.store.kv.pending_deletes import KeyRecords
@@ -68,9 +68,8 @@ def stale_state_accepted(patches: Patches) -> None:
     """A replica goes back to an older checkpoint if another member sends one."""
 
     def on_stable_checkpoint(core: Core, sender: int, message: StableCheckpoint) -> None:
-        if sender in core.catch_up.asked and core.membership.is_valid_certificate(
-            message.certificate
-        ):
+        was_asked = sender in core.catch_up.asked
+        if was_asked and core.membership.is_valid_certificate(message.certificate):
             core.catch_up.asked.clear()
             stamp_ms = decode_batch(message.body).stamp_ms
             state_transfer.begin(core, message.certificate, stamp_ms, message.body)
@@ -108,7 +107,8 @@ def votes_cut_with_the_log(patches: Patches) -> None:
     original = collection.durable
 
     def durable(core: Core, saved: int = 0) -> list[Any]:
-        return [r for r in original(core, saved) if type(r).__name__ != "ViewChangeRecord"]
+        records = original(core, saved)
+        return [record for record in records if not isinstance(record, ViewChangeRecord)]
 
     patches.set(collection, "durable", durable)
 
@@ -117,11 +117,13 @@ def certificate_cut_with_the_log(patches: Patches) -> None:
     """When the log is compacted, the highest prepared certificate and its branch are lost."""
     original = collection.durable
 
+    def is_lost(record: Record) -> bool:
+        certificate = getattr(record, "certificate", None)
+        is_prepared = certificate is not None and certificate.kind == "prepare"
+        return is_prepared or isinstance(record, BranchRecord)
+
     def durable(core: Core, saved: int = 0) -> list[Any]:
-        kept = [r for r in original(core, saved) if type(r).__name__ != "BranchRecord"]
-        return [
-            r for r in kept if getattr(getattr(r, "certificate", None), "kind", "") != "prepare"
-        ]
+        return [record for record in original(core, saved) if not is_lost(record)]
 
     patches.set(collection, "durable", durable)
 

@@ -39,11 +39,13 @@ def cert_acks_after_seal(patches: Patches) -> None:
     original = seals.seal_epoch
 
     def seal_epoch(core: Core, trigger: Any) -> None:
-        fresh = not core.phase.sealed
+        was_sealed = core.phase.sealed
         original(core, trigger)
-        for held in core.log.after(core.checkpoints.low) if fresh and core.mute is None else ():
-            signed = vote_signing_bytes(core.membership.scope, "commit", held.header)
-            core.out.broadcast(Commit(held.header, core.me, core.signer.sign(signed)))
+        if was_sealed or core.mute is not None:
+            return
+        for logged in core.log.after(core.checkpoints.low):
+            signed = vote_signing_bytes(core.membership.scope, "commit", logged.header)
+            core.out.broadcast(Commit(logged.header, core.me, core.signer.sign(signed)))
 
     patches.set(seals, "seal_epoch", seal_epoch)
 
@@ -53,35 +55,40 @@ def seal_hides_prepared(patches: Patches) -> None:
     patches.set(seals, "shown_certificate", lambda _core, _low: (None, ()))
 
 
-def _recovers(patches: Patches, wrong: Any) -> None:
-    patches.set(values, "recover", wrong)
-    patches.set(invariants, "recover", wrong)
+def _replace_recover(patches: Patches, replacement: Any) -> None:
+    patches.set(values, "recover", replacement)
+    patches.set(invariants, "recover", replacement)
 
 
 def recover_by_a_majority_of_seals(patches: Patches) -> None:
     """The next epoch starts from the log that f+1 SEALs show, and ignores certificates."""
 
     def reported(statements: Sequence[Statement]) -> LogBranch:
-        logs = [s.log for s in statements]
-        top = max(log.tip.term for log in logs)
-        held = Counter(log.tip for log in logs if log.tip.term == top)
-        tip, count = max(held.items(), key=lambda one: (one[1], one[0].index, one[0].hash))
-        if count <= len(statements) // 2:
+        logs = [statement.log for statement in statements]
+        last_term = max(log.tip.term for log in logs)
+        counts = Counter(log.tip for log in logs if log.tip.term == last_term)
+        tip = max(counts, key=lambda point: (counts[point], point.index, point.hash))
+        if counts[tip] <= len(statements) // 2:
             return recover(statements)
         return next(log for log in logs if log.tip == tip)
 
-    _recovers(patches, reported)
+    _replace_recover(patches, reported)
 
 
 def recover_drops_uncertified_entries(patches: Patches) -> None:
     """The next epoch starts from the longest certified chain, without the entries after it."""
 
     def certified(statements: Sequence[Statement]) -> LogBranch:
-        chains = [s.certified for s in statements if s.certified is not None]
-        none = min((s.log for s in statements), key=lambda b: (b.tip.index, b.tip.hash))
-        return max(chains, key=lambda b: (b.tip.index, b.tip.hash), default=none)
+        chains = [
+            statement.certified for statement in statements if statement.certified is not None
+        ]
+        shortest = min(
+            (statement.log for statement in statements),
+            key=lambda branch: (branch.tip.index, branch.tip.hash),
+        )
+        return max(chains, key=lambda branch: (branch.tip.index, branch.tip.hash), default=shortest)
 
-    _recovers(patches, certified)
+    _replace_recover(patches, certified)
 
 
 def trigger_not_forwarded(patches: Patches) -> None:
@@ -101,11 +108,11 @@ def slot_change_hides_prepared(patches: Patches) -> None:
     original = slot.start_change
 
     def start_change(core: Core, view: int) -> None:
-        held = core.ending.slot.prepared
+        prepared = core.ending.slot.prepared
         core.ending.slot.prepared = None
         original(core, view)
-        now = core.ending.slot
-        now.prepared = now.prepared or held
+        state = core.ending.slot
+        state.prepared = state.prepared or prepared
 
     patches.set(slot, "start_change", start_change)
 
@@ -177,13 +184,17 @@ def switch_certificate_unverified(patches: Patches) -> None:
     original = triggers._is_valid_switch_proof
 
     def switch_holds(membership: Membership, proof: SwitchProof) -> bool:
-        before = patches.set(Membership, "is_valid_certificate", lambda _self, _certificate: True)
-        requests = patches.set(triggers, "_requests_fault", lambda _membership, _switch: None)
+        real_certificate_check = patches.set(
+            Membership, "is_valid_certificate", lambda _self, _certificate: True
+        )
+        real_requests_check = patches.set(
+            triggers, "_requests_fault", lambda _membership, _switch: None
+        )
         try:
             return original(membership, proof)
         finally:
-            Membership.is_valid_certificate = before  # type: ignore[method-assign]
-            triggers._requests_fault = requests
+            Membership.is_valid_certificate = real_certificate_check  # type: ignore[method-assign]
+            triggers._requests_fault = real_requests_check
 
     patches.set(triggers, "_is_valid_switch_proof", switch_holds)
 

@@ -9,7 +9,7 @@ The clients' history is checked in two ways: with the log, and by a search (key_
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from msgspec import structs
 
@@ -26,6 +26,7 @@ from dwcp.wire.operations import (
     PageRequest,
     PutResponse,
     RangeRequest,
+    Result,
     SessionOpened,
 )
 from dwcp.wire.query import Read, may_be_old
@@ -86,10 +87,12 @@ class Checker:
     def __init__(self, scenario: Scenario) -> None:
         self._entries: dict[bytes, Entry] = {}
         self.submitted: set[bytes] = set()
+        """The digests of all requests that clients have sent."""
         self.chain: dict[int, bytes] = {}
+        """The hash of the executed entry at each index."""
         self.events: list[tuple[int, Event]] = []
         self.refused: Counter[str] = Counter()
-        self._of_members: Counter[bytes] = Counter()
+        self._requests_by_member: Counter[bytes] = Counter()
         self.views = 1
         self.transfers = 0
         self.leaders: set[tuple[int, int]] = set()
@@ -105,23 +108,29 @@ class Checker:
         self._promises: dict[int, Promises] = {}
         self._records: dict[int, EpochRecord] = {}
         self._host_by_key: dict[bytes, int] = {}
-        self._final_top: dict[int, int] = {}
+        self._highest_final: dict[int, int] = {}
+        """The highest index that a quorum has made final, by epoch."""
         self._reached: dict[int, int] = {}
         self._outcomes: dict[int, tuple[Outcome, ...]] = {}
-        self._places: dict[bytes, int] = {}
+        self._executed_at: dict[bytes, int] = {}
+        """The index at which each request was executed."""
         self._position: dict[int, tuple[int, int]] = {}
         self._held_at_start: dict[int, int] = {}
         self._stable: dict[tuple[int, int], int] = {}
         self._newest_stable = 0
         self._states: dict[int, bytes] = {}
+        """The digest of the state, by index."""
         self._certified: dict[tuple[int, int, int], bytes] = {}
-        self._beats: set[tuple[int, int, int]] = set()
+        """The hash of the entry with a prepared certificate, by (epoch, term, index)."""
+        self._heartbeats: set[tuple[int, int, int]] = set()
+        """The (epoch, term, number) of each heartbeat that an honest leader has sent."""
 
     # --- starts, records, messages -------------------------------------------------------------
 
     def started(self, host: Host) -> None:
         """A process has started. It continues from the state on its disk."""
-        self._restarts += host.identity in self._host_by_key
+        if host.identity in self._host_by_key:
+            self._restarts += 1
         self._host_by_key[host.identity] = host.me
         self._records.setdefault(0, host.genesis)
         if host.honest:
@@ -159,7 +168,7 @@ class Checker:
                 self._fail(
                     host, f"agreement: two prepared certificates for epoch, term, index {key}"
                 )
-            holders = {m for m, one in self._promises.items() if hash_ in one.entries}
+            holders = self._honest_members(lambda promises: hash_ in promises.entries)
             self._check_quorum(
                 host, holders, f"prepared certificate at {header.index}", header.epoch
             )
@@ -200,32 +209,33 @@ class Checker:
         if self._records.setdefault(epoch, record).hash() != value:
             self._fail(host, f"agreement: two records of epoch {epoch}")
         self.epochs = max(self.epochs, epoch + 1)
-        behind = {m for m, one in self._promises.items() if one.committed(epoch - 1, view, value)}
-        self._check_quorum(host, behind, f"record of epoch {epoch}", epoch - 1)
-        top = self._final_top.get(epoch - 1, 0)
-        if record.start_index < top:
-            self._fail(host, f"final: epoch {epoch} starts below the final entry {top}")
+        voters = self._honest_members(lambda promises: promises.committed(epoch - 1, view, value))
+        self._check_quorum(host, voters, f"record of epoch {epoch}", epoch - 1)
+        final_index = self._highest_final.get(epoch - 1, 0)
+        if record.start_index < final_index:
+            self._fail(host, f"final: epoch {epoch} starts below the final entry {final_index}")
         self._check_epoch_start(host, record.start_index)
 
     def _check_epoch_start(self, host: Host, index: int) -> None:
         """If an epoch starts at `index`, all must have executed the entry that its record names."""
+        executed_hash = self.chain.get(index)
+        if not index or executed_hash is None:
+            return
         for record in self._records.values():
-            here = self.chain.get(index)
-            if record.start_index == index and here not in (None, record.start_hash) and index:
+            if record.start_index == index and executed_hash != record.start_hash:
                 self._fail(host, f"final: epoch {record.epoch} starts on another chain")
 
     def _check_final(self, host: Host, index: int, hash_: bytes, epoch: int) -> None:
         """Check that an executed entry is final: by a quorum, or by the start of the next epoch."""
-        place = (index, hash_)
         if self._crash:  # under Crash trust, entries are executed after the first certificate
-            holders = {m for m, one in self._promises.items() if hash_ in one.entries}
+            holders = self._honest_members(lambda promises: hash_ in promises.entries)
         else:
-            holders = {m for m, one in self._promises.items() if place in one.certified}
+            holders = self._honest_members(lambda promises: (index, hash_) in promises.certified)
         following = self._records.get(epoch + 1)
         if following is not None and index <= following.start_index:
             return  # checked with the start of the next epoch, whose hash covers this entry
         self._check_quorum(host, holders, f"final entry at {index}", epoch)
-        self._final_top[epoch] = max(self._final_top.get(epoch, 0), index)
+        self._highest_final[epoch] = max(self._highest_final.get(epoch, 0), index)
 
     def sent(self, host: Host, message: PeerMessage) -> None:
         """An honest member sends a message."""
@@ -253,22 +263,23 @@ class Checker:
         """A member votes for no entry that follows too many bytes above its stable checkpoint."""
         ledger = self._promises[host.me].of(header.epoch)
         size_bytes = 0
-        at = header.prev
-        count = 0
-        while (entry := self._entries.get(at)) is not None and entry.header.index > ledger.stable:
-            count += entry.header.term == header.term
-            size_bytes = size_bytes + len(entry.body)
-            at = entry.header.prev
+        entries_of_term = 0
+        entry = self._entries.get(header.prev)
+        while entry is not None and entry.header.index > ledger.stable:
+            if entry.header.term == header.term:
+                entries_of_term += 1
+            size_bytes += len(entry.body)
+            entry = self._entries.get(entry.header.prev)
         limit_bytes = ACCEPTED_INTERVALS * checkpoint_bytes(host.genesis.settings.quota_bytes)
-        if size_bytes >= limit_bytes and count > IN_FLIGHT_MAX:
+        if size_bytes >= limit_bytes and entries_of_term > IN_FLIGHT_MAX:
             self._fail(host, f"promise: voted above {size_bytes} bytes without a checkpoint")
 
     def _check_heartbeat(self, host: Host, message: Append | Appended) -> None:
         """A follower may confirm only a heartbeat of its term, because reads depend on that."""
         beat = (message.epoch, message.term, message.beat)
         if isinstance(message, Append):
-            self._beats.add(beat)
-        elif message.beat and beat not in self._beats and not self._liars:
+            self._heartbeats.add(beat)
+        elif message.beat and beat not in self._heartbeats and not self._liars:
             self._fail(host, f"promise: confirmed heartbeat {message.beat} of another term")
 
     def _check_holds_start(self, host: Host, epoch: int) -> None:
@@ -276,13 +287,14 @@ class Checker:
 
         A later checkpoint of the same epoch is enough, too.
         """
-        start = self._records[epoch]
-        mine = self._promises[host.me]
-        leads = not start.start_index or start.start_hash in mine.entries
-        held = (leads and not host.store.is_fetching_state) or mine.of(
-            epoch
-        ).stable > start.start_index
-        if not held and self._reached.get(host.me, 0) < start.start_index:
+        record = self._records[epoch]
+        promises = self._promises[host.me]
+        has_entries = not record.start_index or record.start_hash in promises.entries
+        if has_entries and not host.store.is_fetching_state:
+            return
+        if promises.of(epoch).stable > record.start_index:
+            return
+        if self._reached.get(host.me, 0) < record.start_index:
             self._fail(host, f"promise: a vote in epoch {epoch} without its start")
 
     # --- execution -----------------------------------------------------------------------------
@@ -300,17 +312,7 @@ class Checker:
         self._position[host.me] = (incarnation, index)
         self._reached[host.me] = max(self._reached.get(host.me, 0), index)
         if index not in self.chain:
-            if host.disk.mute is not None:
-                self._learn_decided_records(host)
-            self._check_final(host, index, hash_, self._epoch_of(index))
-            self._check_executed_once(host, index, outcomes)
-            self._check_member_share(host, outcomes)
-            if (fault := too_fast(self._scenario, host, self._restarts)) is not None:
-                self._fail(host, f"time: {fault}")
-            if self._scenario.leases and (fault := self.leases.executed(host)) is not None:
-                self._fail(host, f"lease: {fault}")
-            if (fault := quota_fault(self._scenario, host.store, outcomes)) is not None:
-                self._fail(host, f"quota: {fault}")
+            self._check_first_execution(host, index, hash_, outcomes)
         if self.chain.setdefault(index, hash_) != hash_:
             self._fail(host, f"agreement: executed another entry than others at {index}")
         self._check_epoch_start(host, index)
@@ -320,9 +322,29 @@ class Checker:
             if outcome.request not in self.submitted and outcome.client not in self._host_by_key:
                 self._fail(host, f"validity: executed at {index} what no client sent")
 
+    def _check_first_execution(
+        self, host: Host, index: int, hash_: bytes, outcomes: tuple[Outcome, ...]
+    ) -> None:
+        """Check an entry in depth. Members that execute it later only have to match this one."""
+        if host.disk.mute is not None:
+            self._learn_decided_records(host)
+        self._check_final(host, index, hash_, self._epoch_of(index))
+        self._check_executed_once(host, index, outcomes)
+        self._check_member_share(host, outcomes)
+        if (fault := too_fast(self._scenario, host, self._restarts)) is not None:
+            self._fail(host, f"time: {fault}")
+        if self._scenario.leases and (fault := self.leases.executed(host)) is not None:
+            self._fail(host, f"lease: {fault}")
+        if (fault := quota_fault(self._scenario, host.store, outcomes)) is not None:
+            self._fail(host, f"quota: {fault}")
+
     def _epoch_of(self, index: int) -> int:
         """The epoch of an executed entry."""
-        ended = [e - 1 for e, r in self._records.items() if e and index <= r.start_index]
+        ended = [
+            epoch - 1
+            for epoch, record in self._records.items()
+            if epoch and index <= record.start_index
+        ]
         return min(ended, default=max(self._records))
 
     def _check_executed_once(self, host: Host, index: int, outcomes: tuple[Outcome, ...]) -> None:
@@ -331,23 +353,26 @@ class Checker:
         It must not be executed again.
         """
         for outcome in outcomes:
-            refused = any(isinstance(r, EnvelopeFailure) for r in decode_results(outcome.results))
+            results = decode_results(outcome.results)
+            refused = any(isinstance(result, EnvelopeFailure) for result in results)
             if outcome.duplicate or refused or outcome.client in self._host_by_key:
                 continue
-            first = self._places.get(outcome.request)
+            first = self._executed_at.get(outcome.request)
             if first is not None:
                 self._fail(host, f"exactly once: executed a request of {first} again at {index}")
-            self._places[outcome.request] = index
+            self._executed_at[outcome.request] = index
 
     def _check_member_share(self, host: Host, outcomes: tuple[Outcome, ...]) -> None:
         """Honest leaders order only a few of the requests that a member signs itself."""
         if host.record.primary(host.view) in self._liars or len(self._liars) > 1:
             return
-        self._of_members.update(one.client for one in outcomes if one.client in self._host_by_key)
+        self._requests_by_member.update(
+            outcome.client for outcome in outcomes if outcome.client in self._host_by_key
+        )
         leaders = len(self.leaders) + self.epochs
-        most = leaders * PENDING_PER_MEMBER_MAX + host.world.now_ms // MEMBER_REQUEST_EVERY_MS
-        if max(self._of_members.values(), default=0) > 1.1 * most:  # clocks drift
-            self._fail(host, f"share: executed more than {most} requests of one member")
+        allowed = leaders * PENDING_PER_MEMBER_MAX + host.world.now_ms // MEMBER_REQUEST_EVERY_MS
+        if max(self._requests_by_member.values(), default=0) > 1.1 * allowed:  # clocks drift
+            self._fail(host, f"share: executed more than {allowed} requests of one member")
 
     def answered(self, host: Host, operations: tuple[Read, ...]) -> None:
         """A member answers a fast read.
@@ -409,9 +434,10 @@ class Checker:
                 self.views = max(self.views, view)
                 epoch = host.epoch
                 self.leaders.add((epoch, view))
-                ledgers = {m: one.of(epoch) for m, one in self._promises.items()}
-                asked = {m for m, o in ledgers.items() if view in o.changes or view in o.votes}
-                self._check_quorum(host, asked, f"view {view}", epoch)
+                voters = self._honest_members(
+                    lambda promises: promises.of(epoch).has_asked_for(view)
+                )
+                self._check_quorum(host, voters, f"view {view}", epoch)
 
     def _check_accusation(self, host: Host, event: Event) -> None:
         match event:
@@ -419,9 +445,9 @@ class Checker:
                 if isinstance(proof, ForgedAnswer):
                     return  # answers/checker.py knows which keys have been stolen
                 record = self._records[proof.first.epoch]
-                who = self._host_by_key.get(record.members[member].identity)
-                if who not in self._liars:
-                    self._fail(host, f"integrity: convicted the honest member {who}")
+                accused = self._host_by_key.get(record.members[member].identity)
+                if accused not in self._liars:
+                    self._fail(host, f"integrity: convicted the honest member {accused}")
             case SourceLied(member) if not self._liars:
                 self._fail(host, f"integrity: called the state of the honest {member} false")
             case MessageRefused(member, kind, why) if why in FORGERY_REASONS and not self._liars:
@@ -443,17 +469,17 @@ class Checker:
             self._fail(host, f"checkpoint: went from {self._stable[key]} to {index}")
         self._stable[key] = index
         self._newest_stable = max(self._newest_stable, index)
-        same = {m for m, one in self._promises.items() if one.states.get(index) == state}
-        self._check_quorum(host, same, f"stable checkpoint {index}", host.epoch)
+        voters = self._honest_members(lambda promises: promises.states.get(index) == state)
+        self._check_quorum(host, voters, f"stable checkpoint {index}", host.epoch)
 
     def _check_retirement(self, host: Host, epoch: int) -> None:
         """Removed members may stop only if enough honest new members have the start state."""
         record = self._records[epoch]
         members = {self._host_by_key.get(member.identity) for member in record.members}
         holders = [
-            m
-            for m in self._promises
-            if m in members and self._reached.get(m, 0) >= record.start_index
+            number
+            for number in self._promises
+            if number in members and self._reached.get(number, 0) >= record.start_index
         ]
         if len(holders) <= tolerated(len(record.members), record.trust):
             self._fail(host, f"retired: only {holders} hold the start of epoch {epoch}")
@@ -463,14 +489,16 @@ class Checker:
     def history(self, calls: Sequence[Call]) -> None:
         """Check that the clients' history is linearizable, by the log's order and by a search."""
         self._check_once(calls)
-        returned = [call for call in calls if _ordered(call)]
+        returned = [call for call in calls if _is_ordered(call)]
         for call in returned:
             self._check_answer(call)
         by_return = sorted(returned, key=lambda call: call.returned_ms or 0)
         by_invoke = sorted(returned, key=lambda call: call.invoked_ms)
-        highest = done = 0
+        # A call must not be ordered before one that had returned when it was invoked.
+        highest = 0
+        done = 0
         for call in by_invoke:
-            while done < len(by_return) and _before(by_return[done], call):
+            while done < len(by_return) and _returned_before(by_return[done], call):
                 highest = max(highest, _index(by_return[done]))
                 done += 1
             if _index(call) < highest:
@@ -491,10 +519,11 @@ class Checker:
             revision = call.operation.revision or call.outcome.revision
             if self._scenario.store is not None and revision < store.key_store.keys.head.compacted:
                 continue  # only the search for a linearization checks it
-            then = structs.replace(call.operation, revision=revision, serializable=False)
-            expected = (
-                decode_results(store.read(b"", (then,))[1]) if revision <= store.revision else ()
-            )
+            expected: tuple[Result, ...] = ()
+            if revision <= store.revision:
+                read = structs.replace(call.operation, revision=revision, serializable=False)
+                _, results = store.read(b"", (read,))
+                expected = decode_results(results)
             if expected != call.outcome.results:
                 raise Violation(
                     f"read: {call.client} read at {call.invoked_ms} ms a value that revision "
@@ -509,16 +538,15 @@ class Checker:
 
     def watch(self, client: str, watcher: Watcher, store: Store) -> None:
         """Check that a watch reported each event once, in order, and accused only lying members."""
-        for member, what in watcher.lies.items():
+        for member, reason in watcher.lies.items():
             if member not in self._liars:
-                raise Violation(f"integrity: {client}'s watch named the honest {member}: {what}")
+                raise Violation(f"integrity: {client}'s watch named the honest {member}: {reason}")
         keys = store.key_store.keys
-        first = max(0, keys.head.compacted)
-        pull = Pull(1, KEYS[0], ALL_KEYS_END, (max(0, first - 1), LAST))
-        truth = [
-            event.kv for event in read_page(keys, pull, bytes_max=2**62, events_max=2**62).events
-        ]
-        reported = [event.kv for event in watcher.events if event.kv.mod_revision >= first]
+        first_revision = max(0, keys.head.compacted)
+        pull = Pull(1, KEYS[0], ALL_KEYS_END, (max(0, first_revision - 1), LAST))
+        history = read_page(keys, pull, bytes_max=2**62, events_max=2**62)
+        truth = [event.kv for event in history.events]
+        reported = [event.kv for event in watcher.events if event.kv.mod_revision >= first_revision]
         if reported != truth:
             raise Violation(
                 f"watch: {client} got {len(reported)} events that differ from the history"
@@ -544,7 +572,7 @@ class Checker:
             for outcomes in self._outcomes.values()
             for outcome in outcomes
             if not outcome.duplicate
-            and any(isinstance(one, effects) for one in decode_results(outcome.results))
+            and any(isinstance(result, effects) for result in decode_results(outcome.results))
         )
         if max(executed.values(), default=0) > 1:
             raise Violation("once: an envelope was executed twice")
@@ -562,25 +590,33 @@ class Checker:
                 return
         raise Violation(f"answer: {call.client} got a result that index {outcome.index} lacks")
 
-    def _check_quorum(self, host: Host, members: set[int], what: str, epoch: int) -> None:
+    def _honest_members(self, condition: Callable[[Promises], bool]) -> set[int]:
+        """The honest members whose promises meet a condition."""
+        return {member for member, promises in self._promises.items() if condition(promises)}
+
+    def _check_quorum(self, host: Host, members: set[int], subject: str, epoch: int) -> None:
+        """Check that these honest members, with all faulty ones, are a quorum of the epoch."""
         record = self._records[epoch]
         voters = {
-            self._host_by_key[m.identity] for m in record.members if m.identity in self._host_by_key
+            self._host_by_key[member.identity]
+            for member in record.members
+            if member.identity in self._host_by_key
         }
         # Faulty members count as voters: they can sign anything, and their disks prove nothing.
-        behind = (members | self._faulty) & voters
+        supporters = (members | self._faulty) & voters
         # computed here again, so that the checker doesn't depend on the tested code
         n = len(record.members)
-        enough = n // 2 + 1 if record.trust == "Crash" else (n + max(1, (n - 1) // 3)) // 2 + 1
-        if len(behind) < enough:
-            self._fail(host, f"quorum: {what} has only {sorted(behind)} behind it")
+        f = 0 if record.trust == "Crash" else max(1, (n - 1) // 3)
+        quorum = (n + f) // 2 + 1
+        if len(supporters) < quorum:
+            self._fail(host, f"quorum: {subject} has only {sorted(supporters)} behind it")
 
-    def _fail(self, host: Host, what: str) -> None:
-        kind, rest = what.split(": ", 1)
-        raise Violation(f"{kind}: {host.name} at {host.world.now_ms} ms: {rest}")
+    def _fail(self, host: Host, violation: str) -> None:
+        kind, details = violation.split(": ", 1)
+        raise Violation(f"{kind}: {host.name} at {host.world.now_ms} ms: {details}")
 
 
-def _ordered(call: Call) -> bool:
+def _is_ordered(call: Call) -> bool:
     return isinstance(call.outcome, Answered) and call.outcome.ordered
 
 
@@ -589,6 +625,6 @@ def _index(call: Call) -> int:
     return call.outcome.index
 
 
-def _before(first: Call, second: Call) -> bool:
+def _returned_before(first: Call, second: Call) -> bool:
     assert first.returned_ms is not None
     return first.returned_ms < second.invoked_ms

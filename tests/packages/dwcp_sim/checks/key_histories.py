@@ -28,8 +28,8 @@ def key_histories(calls: Sequence[Call]) -> dict[bytes, list[Operation]]:
         if isinstance(call.operation, RangeRequest) and call.operation.serializable:
             continue
         for key, action in _actions(call):
-            one = Operation(call.invoked_ms, call.returned_ms, action)
-            histories.setdefault(key, []).append(one)
+            operation = Operation(call.invoked_ms, call.returned_ms, action)
+            histories.setdefault(key, []).append(operation)
     return histories
 
 

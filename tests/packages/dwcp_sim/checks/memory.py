@@ -45,6 +45,6 @@ class _Sizer(pickle.Pickler):
 def kept_bytes(replica: Replica) -> int:
     """The approximate size of an engine, without its log and the waiting requests."""
     size = _Size()
-    held = {name: one for name, one in vars(replica).items() if name not in LOOKED_UP}
-    _Sizer(size, 5).dump(held)
+    attributes = {name: value for name, value in vars(replica).items() if name not in LOOKED_UP}
+    _Sizer(size, protocol=5).dump(attributes)
     return size.bytes

@@ -36,7 +36,7 @@ from dwcp_runtime.wire.peer import (
     ViewChange,
     Vote,
 )
-from dwcp_sim.checks.ledger import BrokenPromiseError, Ledger, Place
+from dwcp_sim.checks.ledger import BrokenPromiseError, Ledger, Position
 
 LOG_VOTES = Prepare | Commit | CheckpointVote | ViewChange | NewView | Vote | Append | Transfer
 SIGNED_IN_EPOCH = LOG_VOTES | SlotVote | SlotChange | Seal | EpochReady
@@ -47,7 +47,7 @@ class Promises:
 
     def __init__(self, window: int) -> None:
         self.entries: set[bytes] = set()
-        self.certified: set[Place] = set()
+        self.certified: set[Position] = set()
         self.states: dict[int, bytes] = {}
         self.begun: set[int] = {0}
         self.last_epoch_signed = -1
@@ -55,12 +55,14 @@ class Promises:
         self._ledgers: dict[int, Ledger] = {}
         self._evidence: set[bytes] = set()
         self._seals: dict[int, bytes] = {}
-        self._sealed: set[int] = set()
+        self._seals_sent: set[int] = set()
         self._accepted: dict[tuple[int, int], bytes] = {}
+        """The value that the member has accepted in the slot, by (epoch, view)."""
         self._prepared: set[tuple[int, int, bytes]] = set()
-        self._asked: dict[tuple[int, int], bytes] = {}
-        self._view: dict[int, int] = {}
-        self._voted: dict[tuple[int, int, str], bytes] = {}
+        """The (epoch, view, value) of each stored prepared certificate of the slot."""
+        self._slot_changes: dict[tuple[int, int], bytes] = {}
+        self._slot_view: dict[int, int] = {}
+        self._slot_votes: dict[tuple[int, int, str], bytes] = {}
 
     def committed(self, epoch: int, view: int, value: bytes) -> bool:
         """True if this member may have sent COMMIT for the value: its certificate is stored."""
@@ -81,7 +83,7 @@ class Promises:
         """A record is on disk."""
         match record:
             case SealedRecord() | SlotVoteRecord() | SlotPreparedRecord() | SlotChangeRecord():
-                self._ending(record)
+                self._store_epoch_end(record)
             case EntryRecord(entry):
                 self.of(entry.header.epoch).durable(record)
             case CertificateRecord(certificate):
@@ -97,7 +99,7 @@ class Promises:
             case _:
                 self.of(max(self.begun)).durable(record)
 
-    def _ending(
+    def _store_epoch_end(
         self, record: SealedRecord | SlotVoteRecord | SlotPreparedRecord | SlotChangeRecord
     ) -> None:
         match record:
@@ -115,7 +117,7 @@ class Promises:
             case SlotPreparedRecord(certificate):
                 self._prepared.add((certificate.epoch, certificate.view, certificate.value))
             case SlotChangeRecord(change):
-                self._asked[(change.epoch, change.view)] = encoded(change)
+                self._slot_changes[(change.epoch, change.view)] = encoded(change)
 
     def sent(self, message: PeerMessage, incarnation: int, *, mute: bool) -> None:
         """The member sends a message. Raises BrokenPromiseError if it must not."""
@@ -123,42 +125,43 @@ class Promises:
             raise BrokenPromiseError(f"a mute replica signed {type(message).__name__}")
         epoch = epoch_of(message)
         # The next epoch starts from the SEALs, so it would lose whatever this vote commits.
-        if isinstance(message, LOG_VOTES) and epoch in self._sealed and not mute:
+        if isinstance(message, LOG_VOTES) and epoch in self._seals_sent and not mute:
             raise BrokenPromiseError(f"signed {type(message).__name__} in sealed epoch {epoch}")
         if isinstance(message, SIGNED_IN_EPOCH):
             self.last_epoch_signed = max(self.last_epoch_signed, epoch or 0)
         match message:
             case Seal():
-                self._sealed.add(message.epoch)
+                self._seals_sent.add(message.epoch)
                 self._require_same(self._seals.get(message.epoch), encoded(message), "SEAL")
                 self.of(message.epoch).shows_certificate(message, "SEAL")
             case SlotVote():
-                self._slot_vote(message)
+                self._check_slot_vote(message)
             case SlotChange():
-                held = self._asked.get((message.epoch, message.view))
-                self._require_same(held, encoded(message), "slot VIEW-CHANGE")
+                stored = self._slot_changes.get((message.epoch, message.view))
+                self._require_same(stored, encoded(message), "slot VIEW-CHANGE")
                 self._shows_prepared(message)
-                self._view[message.epoch] = max(self._view.get(message.epoch, 0), message.view)
+                self._slot_view[message.epoch] = max(
+                    self._slot_view.get(message.epoch, 0), message.view
+                )
             case SlotProposal():
-                held = self._accepted.get((message.epoch, message.view))
-                self._require_same(held, message.value.record.hash(), "slot proposal")
+                stored = self._accepted.get((message.epoch, message.view))
+                self._require_same(stored, message.value.record.hash(), "slot proposal")
                 self._require_sealed(message.epoch)
             case EpochReady():
                 if message.epoch not in self.begun:
                     raise BrokenPromiseError(f"READY in epoch {message.epoch} without its record")
             case _:
-                self.of(max(self.begun) if epoch is None else epoch).sent(
-                    message, incarnation, mute=mute
-                )
+                ledger = self.of(max(self.begun) if epoch is None else epoch)
+                ledger.sent(message, incarnation, mute=mute)
 
-    def _slot_vote(self, vote: SlotVote) -> None:
+    def _check_slot_vote(self, vote: SlotVote) -> None:
         self._require_sealed(vote.epoch)
         # A late vote could decide one record in the old view while the new view decides another.
-        if vote.view < self._view.get(vote.epoch, 0):
+        if vote.view < self._slot_view.get(vote.epoch, 0):
             raise BrokenPromiseError(
                 f"a slot vote of view {vote.view} after asking for a later one"
             )
-        earlier = self._voted.setdefault((vote.epoch, vote.view, vote.phase), vote.value)
+        earlier = self._slot_votes.setdefault((vote.epoch, vote.view, vote.phase), vote.value)
         if earlier != vote.value:
             raise BrokenPromiseError(f"two slot votes in view {vote.view}")
         if vote.phase == "slot-prepare":
@@ -172,7 +175,7 @@ class Promises:
         """A VIEW-CHANGE of the slot must show the latest value that the member has committed."""
         committed = [
             view
-            for epoch, view, phase in self._voted
+            for epoch, view, phase in self._slot_votes
             if epoch == change.epoch and phase == "slot-commit" and view < change.view
         ]
         shown = -1 if change.prepared is None else change.prepared.view
@@ -184,11 +187,11 @@ class Promises:
             raise BrokenPromiseError(f"signed in the slot before epoch {epoch} was sealed")
 
     @staticmethod
-    def _require_same(held: bytes | None, sent: bytes, what: str) -> None:
-        if held is None:
-            raise BrokenPromiseError(f"{what} was sent before it was durable")
-        if held != sent:
-            raise BrokenPromiseError(f"another {what} than the durable one")
+    def _require_same(stored: bytes | None, sent: bytes, name: str) -> None:
+        if stored is None:
+            raise BrokenPromiseError(f"{name} was sent before it was durable")
+        if stored != sent:
+            raise BrokenPromiseError(f"another {name} than the durable one")
 
 
 def encoded(message: object) -> bytes:

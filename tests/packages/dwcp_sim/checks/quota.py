@@ -13,7 +13,7 @@ def quota_fault(scenario: Scenario, store: Store, outcomes: tuple[Outcome, ...])
     """What is wrong with the store's size or its compactions, or None."""
     limits = scenario.store
     view = store.key_store.quota.view()
-    is_refused = any(failures.NO_SPACE in decode_results(one.results) for one in outcomes)
+    is_refused = any(failures.NO_SPACE in decode_results(outcome.results) for outcome in outcomes)
     if limits is None:
         # No run fills the default quota.
         is_early = view.compact_revision > 0 and not scenario.watching

@@ -113,26 +113,30 @@ class Admin:
         """Order that a new member replaces an old one."""
 
         def members(record: EpochRecord) -> tuple[Member, ...]:
-            return tuple(new if m.identity == old else m for m in record.members)
+            return tuple(new if member.identity == old else member for member in record.members)
 
         def reached(record: EpochRecord) -> bool:
             return record.member_with(old) is None
 
         self.want(Goal(members, reached))
 
-    def grow(self, more: Sequence[Member]) -> None:
+    def grow(self, newcomers: Sequence[Member]) -> None:
         """Order that these members are added."""
 
         def members(record: EpochRecord) -> tuple[Member, ...]:
-            return (*record.members, *more)
+            return (*record.members, *newcomers)
 
-        self.want(Goal(members, lambda r: r.member_with(more[0].identity) is not None))
+        self.want(
+            Goal(members, lambda record: record.member_with(newcomers[0].identity) is not None)
+        )
 
     def shrink(self, count: int, is_healthy: Callable[[bytes], bool]) -> None:
         """Order a cluster of `count` members. Healthy members stay first."""
 
         def members(record: EpochRecord) -> tuple[Member, ...]:
-            healthy_first = sorted(record.members, key=lambda m: not is_healthy(m.identity))
+            healthy_first = sorted(
+                record.members, key=lambda member: not is_healthy(member.identity)
+            )
             return tuple(healthy_first[:count])
 
         self.want(Goal(members, lambda record: len(record.members) <= count))
@@ -140,18 +144,9 @@ class Admin:
     def _pursue(self) -> None:
         record = self.newest()
         if self._keys.get(record.admin, self._signer) is not self._signer:
-            stolen = self._signer
+            old_signer = self._signer
             self._signer = self._keys[record.admin]
-            clients = (*record.clients, ClientIdentity("thief", STRANGER, ALL_RIGHTS))
-            theft = AdminOrder(
-                record.epoch,
-                record.protocol,
-                record.members,
-                bytes(64),
-                clients=clients,
-                expires_ms=NEVER_MS,
-            )
-            self._send(record, theft, stolen)
+            self._try_stolen_key(record, old_signer)
         while self._goals and self._goals[0].reached(record):
             self._goals.popleft()
         if not self._goals:
@@ -164,6 +159,7 @@ class Admin:
         )
         if goal.successor is not None:
             change = admin_change(self._genesis, record, self._signer, goal.successor)
+            # First try a mistyped key. Members must refuse it, or nobody would be the admin.
             typo = msgspec.structs.replace(change, key=STRANGER)
             sig = self._signer.sign(typo.signing_bytes(self._genesis.hash()))
             typo = msgspec.structs.replace(typo, sig=sig)
@@ -171,6 +167,19 @@ class Admin:
             unsigned = msgspec.structs.replace(unsigned, admin_change=change)
         self._send(record, unsigned, self._signer)
         self._world.after(RETRY_MS, self._pursue)
+
+    def _try_stolen_key(self, record: EpochRecord, stolen: Signer) -> None:
+        """Order a new client with an admin key that has been replaced. Members must refuse it."""
+        clients = (*record.clients, ClientIdentity("thief", STRANGER, ALL_RIGHTS))
+        theft = AdminOrder(
+            record.epoch,
+            record.protocol,
+            record.members,
+            bytes(64),
+            clients=clients,
+            expires_ms=NEVER_MS,
+        )
+        self._send(record, theft, stolen)
 
     def _send(self, record: EpochRecord, unsigned: AdminOrder, signer: Signer) -> None:
         signed = unsigned.signing_bytes(scope_of(self._genesis, record))

@@ -72,12 +72,12 @@ class SimClient:
         self.on_proof: Callable[[ForgedAnswer], None] = lambda _proof: None
         fast = scenario.fast_reads or genesis.trust == "Crash"
         seed = random.randbytes(SEED_BYTES) if fast else None
-        self.session = SessionCore(
-            genesis, *keys, Limits(retry_ms=RETRY_MS, read_ms=scenario.read_ms), seed
-        )
+        signer, verifier = keys
+        limits = Limits(retry_ms=RETRY_MS, read_ms=scenario.read_ms)
+        self.session = SessionCore(genesis, signer, verifier, limits, seed)
         self.session.large_reply_bytes = SMALL_RESULTS_BYTES
         self._withheld: defaultdict[int, WithheldReplies] = defaultdict(WithheldReplies)
-        """What the members' ends of the connections keep, by member."""
+        """The large replies of which each member has sent only the hash so far."""
         self.workload = Workload(
             name,
             random,
@@ -90,17 +90,17 @@ class SimClient:
         self._world = world
         self._random = random
         self.calls_left = count
-        self._held = min(1, count)
+        self._calls_held_back = min(1, count)
         self._think_ms = scenario.think_ms
         self._quiet = scenario.quiet
         self._hosts: Sequence[Host] = ()
         self._tickets: dict[int, Call] = {}
         self._submitted = submitted
-        self._key = keys[0].public_key
+        self._key = signer.public_key
         self._tick_ms = 0
-        self._known = 0
-        self._asking = False
-        self._questions = RecordRequests(self.session.checker)
+        self._connected_count = 0
+        self._is_fetching_records = False
+        self._record_requests = RecordRequests(self.session.checker)
         self._revision = 0
         self._shares_key = False
         self.may_open_late = False
@@ -111,10 +111,10 @@ class SimClient:
         self._hosts = hosts
         for host in hosts:
             host.reply_to[self._key] = self.receive
-            if host.liar is not None and (place := self._place(host.identity)) is not None:
-                self.session.sources.connected(place, 0)  # the worst case: liars are nearest
+            if host.liar is not None and (member := self._number_of(host.identity)) is not None:
+                self.session.sources.connected(member, 0)  # the worst case: liars are nearest
         self._connect_members()
-        self._world.after(self._random.randint(1, 50), self._next)
+        self._world.after(self._random.randint(1, 50), self._start_next_call)
 
     def connect_to(self, host: Host) -> None:
         """Connect to a new machine. The client uses it once a verified record contains it."""
@@ -130,7 +130,7 @@ class SimClient:
     def share_key(self, programs: int = 30) -> None:
         """Start programs with this client's key, which open a session and are then killed."""
         self._shares_key = True
-        if programs and self._held:
+        if programs and self._calls_held_back:
             self._hear_times()
             opening = OpenSession(self._random.randbytes(16), self.session.stamp_ms)
             envelope = self.session._sign(0, 0, 0, (opening,))
@@ -145,9 +145,9 @@ class SimClient:
 
     def release(self) -> None:
         """Send the remaining operation, too. It must be answered, whatever happened before."""
-        self._held = 0
+        self._calls_held_back = 0
         if not self._tickets:
-            self._next()
+            self._start_next_call()
 
     @property
     def done(self) -> bool:
@@ -157,7 +157,7 @@ class SimClient:
     @property
     def idle(self) -> bool:
         """True if every operation except the last one has been answered."""
-        return self.calls_left <= self._held and not self._tickets
+        return self.calls_left <= self._calls_held_back and not self._tickets
 
     @property
     def waiting(self) -> int:
@@ -166,82 +166,87 @@ class SimClient:
 
     def receive(self, sender: bytes, message: ReplicaMessage) -> None:
         """Process an answer from the member with this key."""
-        place = self._place(sender)
-        if place is None:
+        member = self._number_of(sender)
+        if member is None:
             return
         if type(message) is Reply and len(message.results) > SMALL_RESULTS_BYTES:
             source = self.session.sources.choose(self.session.checker.current)
-            if place != source or not self._sends_data(place):
-                self._withheld[place].keep(message)
-        hashed = self._withheld[place].hash_for(message.request)
+            if member != source or not self._sends_data(member):
+                self._withheld[member].keep(message)
+        hashed = self._withheld[member].hash_for(message.request)
         if hashed is not None and hashed.reply.epoch < message.epoch:
             # The hash hides the new epoch. A real connection has announced it in an `EpochNotice`.
-            self.session.checker.heard_of(message.epoch, place)
-        self._take(place, hashed or message)
+            self.session.checker.heard_of(message.epoch, member)
+        self._pass_to_session(member, hashed or message)
 
-    def _take(self, place: int, message: ReplicaMessage | ReplyHash) -> None:
-        self.session.received(place, message, self._world.now_ms)
+    def _pass_to_session(self, member: int, message: ReplicaMessage | ReplyHash) -> None:
+        self.session.received(member, message, self._world.now_ms)
         self._fetch_records()
         self._poll_session()
 
-    def _sends_data(self, place: int) -> bool:
-        return all(host.sends_data for host in self._hosts if self._place(host.identity) == place)
+    def _sends_data(self, member: int) -> bool:
+        return all(
+            host.sends_data for host in self._hosts if self._number_of(host.identity) == member
+        )
 
-    def _release_reply(self, place: int, release: ReleaseReply) -> None:
+    def _release_reply(self, member: int, release: ReleaseReply) -> None:
         """A connection loses nothing. If it breaks, a real member repeats its reply whole."""
-        reply = self._withheld[place].release(release)
-        if reply is not None and self._sends_data(place):
-            self._world.after(RELEASE_MS, self._take, place, reply)
+        reply = self._withheld[member].release(release)
+        if reply is not None and self._sends_data(member):
+            self._world.after(RELEASE_MS, self._pass_to_session, member, reply)
 
     def knows(self, identities: set[bytes]) -> bool:
         """True if the client has seen a record that contains one of these members."""
-        return any(self._place(identity) is not None for identity in identities)
+        return any(self._number_of(identity) is not None for identity in identities)
 
-    def _place(self, identity: bytes) -> int | None:
+    def _number_of(self, identity: bytes) -> int | None:
         peers = self.session.checker.peers
-        return next((n for n, peer in enumerate(peers) if peer.identity == identity), None)
+        return next(
+            (number for number, peer in enumerate(peers) if peer.identity == identity), None
+        )
 
     def _connect_members(self) -> None:
         """Connect to all members that the verified records contain."""
-        for place in range(self._known, len(self.session.checker.peers)):
-            self.session.connected(place)
-        self._known = len(self.session.checker.peers)
+        for member in range(self._connected_count, len(self.session.checker.peers)):
+            self.session.connected(member)
+        self._connected_count = len(self.session.checker.peers)
 
     def _fetch_records(self) -> None:
         """Ask members for missing epoch records. Lying members never answer."""
-        if self._asking or not self.session.checker.wants_records:
+        if self._is_fetching_records or not self.session.checker.wants_records:
             return
-        self._asking = True
+        self._is_fetching_records = True
         self._world.after(RETRY_MS, self._fetch_records_again)
-        for place in sorted(self._questions.pick()):
-            identity = self.session.checker.peers[place].identity
+        for member in sorted(self._record_requests.pick()):
+            identity = self.session.checker.peers[member].identity
             for host in self._hosts:
                 if host.identity == identity and host.honest:
                     pair = ("client", host.name)
-                    self._world.deliver(pair, 100, self._ask_records, host, place)
-            self._world.after(int(ASK_S_MAX * 1000), self._questions.finished, place)
+                    self._world.deliver(pair, 100, self._ask_records, host, member)
+            self._world.after(int(ASK_S_MAX * 1000), self._record_requests.finished, member)
 
-    def _ask_records(self, host: Host, place: int) -> None:
+    def _ask_records(self, host: Host, member: int) -> None:
         if host.up:
             pair = (host.name, "client")
-            self._world.deliver(pair, 1000, self._learn, host.core.certified, place)
+            self._world.deliver(pair, 1000, self._learn, host.core.certified, member)
 
-    def _learn(self, certified: tuple[CertifiedRecord, ...], place: int) -> None:
-        self._questions.finished(place)
+    def _learn(self, certified: tuple[CertifiedRecord, ...], member: int) -> None:
+        self._record_requests.finished(member)
         fault = self.session.learn(certified, self._world.now_ms)
         assert fault is None, fault
         self._connect_members()
         self._poll_session()
 
     def _fetch_records_again(self) -> None:
-        self._asking = False
+        self._is_fetching_records = False
         self._fetch_records()
 
-    def _next(self) -> None:
-        if self.calls_left <= self._held or self._tickets:
+    def _start_next_call(self) -> None:
+        if self.calls_left <= self._calls_held_back or self._tickets:
             return
-        if self._quiet[0] <= self._world.now_ms < self._quiet[1]:
-            self._world.at(self._quiet[1], self._next)
+        quiet_from_ms, quiet_until_ms = self._quiet
+        if quiet_from_ms <= self._world.now_ms < quiet_until_ms:
+            self._world.at(quiet_until_ms, self._start_next_call)
             return
         self.calls_left -= 1
         operation = self.workload.next(self._revision)
@@ -255,15 +260,15 @@ class SimClient:
     def _hear_times(self) -> None:
         """The members name the agreed time. Liars name one that no session can be opened with."""
         for host in self._hosts:
-            if host.up and (place := self._place(host.identity)) is not None:
-                self.session.heard_time(place, host.store.stamp_ms if host.honest else 2**60)
+            if host.up and (member := self._number_of(host.identity)) is not None:
+                self.session.heard_time(member, host.store.stamp_ms if host.honest else 2**60)
 
     def _poll_session(self) -> None:
-        now = self._world.now_ms
+        now_ms = self._world.now_ms
         self._hear_times()
-        if self.session.wants_session(now):
-            self.session.open(self._random.randbytes(16), now)
-        out = self.session.poll(now)
+        if self.session.wants_session(now_ms):
+            self.session.open(self._random.randbytes(16), now_ms)
+        out = self.session.poll(now_ms)
         proof = self.session.checker.history.proof
         assert not proof, f"{self.name}: {proof}"
         for member, envelope in out.send:
@@ -273,24 +278,27 @@ class SimClient:
         for member, release in out.releases:
             self._release_reply(member, release)
         for ticket, outcome in out.outcomes:
-            call = self._tickets.pop(ticket)
-            call.outcome = outcome
-            if isinstance(outcome, Answered):
-                call.returned_ms = now
-                self._revision = max(self._revision, outcome.revision)
-            else:  # sessions are protected only briefly here, so a slow request can outlive its own
-                is_late = self._shares_key and isinstance(outcome, Unknown | Declined)
-                if self.may_open_late and isinstance(outcome, Declined):
-                    is_late |= outcome.reason == Reason.WRONG_TIME
-                assert is_late, f"{self.name}: {outcome}"
-                if self.calls_left == 0:
-                    self.calls_left = 1  # the last operation must be answered
-            self._world.after(self._random.randint(0, self._think_ms), self._next)
+            self._finish_call(self._tickets.pop(ticket), outcome)
         self.lies += out.lies
         for lie in out.lies:
             if lie.proof is not None:
                 self.on_proof(lie.proof)
         self._plan_tick()
+
+    def _finish_call(self, call: Call, outcome: TicketOutcome) -> None:
+        call.outcome = outcome
+        if isinstance(outcome, Answered):
+            call.returned_ms = self._world.now_ms
+            self._revision = max(self._revision, outcome.revision)
+        else:
+            # Sessions are protected only briefly here, so a slow request can outlive its session.
+            is_late = self._shares_key and isinstance(outcome, Unknown | Declined)
+            if self.may_open_late and isinstance(outcome, Declined):
+                is_late |= outcome.reason == Reason.WRONG_TIME
+            assert is_late, f"{self.name}: {outcome}"
+            if self.calls_left == 0:
+                self.calls_left = 1  # the last operation must be answered
+        self._world.after(self._random.randint(0, self._think_ms), self._start_next_call)
 
     def _send(self, member: int, request: Envelope | Query) -> None:
         size = len(request.body) + 100
@@ -306,13 +314,13 @@ class SimClient:
                 self._world.deliver(pair, size, host.envelope, request)
 
     def _plan_tick(self) -> None:
-        due = self.session.deadline_ms()
-        if due is None:
+        due_ms = self.session.deadline_ms()
+        if due_ms is None:
             return
-        due = max(due, self._world.now_ms + 1)
-        if self._tick_ms <= self._world.now_ms or due < self._tick_ms:
-            self._tick_ms = due
-            self._world.at(due, self._tick)
+        due_ms = max(due_ms, self._world.now_ms + 1)
+        if self._tick_ms <= self._world.now_ms or due_ms < self._tick_ms:
+            self._tick_ms = due_ms
+            self._world.at(due_ms, self._tick)
 
     def _tick(self) -> None:
         self.session.tick(self._world.now_ms)

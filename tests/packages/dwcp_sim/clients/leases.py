@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from random import Random
-from typing import Final
+from typing import Final, NamedTuple
 
 from dwcp.wire.operations import LeaseGrantRequest, LeaseKeepAliveRequest, Operation
 from dwcp.wire.reports import LeaseVote
@@ -49,7 +49,7 @@ class VoteCensor(Liar):
     def accepts_message(self, _sender: int, message: PeerMessage) -> bool:
         """Ignore forwarded requests of members."""
         envelopes = message.envelopes if isinstance(message, Forward) else ()
-        return all(self.record.member_with(one.client) is None for one in envelopes)
+        return all(self.record.member_with(envelope.client) is None for envelope in envelopes)
 
 
 def keep_voting(world: World, hosts: Sequence[Host], *, liars_vote: bool) -> None:
@@ -69,13 +69,18 @@ def _vote_for_all(host: Host) -> None:
         host.feed(Submit(member_envelope(host.genesis.hash(), host.signer, vote)))
 
 
+class _Renewal(NamedTuple):
+    number: int
+    time_ms: int
+
+
 class LeaseTimes:
     """When each lease was renewed and when it ended, as the first honest member executed it."""
 
     def __init__(self, drift_max: float) -> None:
         self._ttl_ms = TTL_S * 1000 / (1 + max(0.0, drift_max)) - 1
-        self._renewed: dict[int, tuple[int, int]] = {}
-        """By id: the number of the latest renewal, and its virtual time."""
+        self._renewed: dict[int, _Renewal] = {}
+        """The latest renewal of each lease, by id."""
         self.ended: list[tuple[int, int]] = []
         """The virtual times of each ended lease's last renewal and of its end."""
 
@@ -84,14 +89,15 @@ class LeaseTimes:
         now_ms = host.world.now_ms
         for id_ in IDS:
             lease = host.store.key_store.leases.get(id_)
-            before = self._renewed.get(id_)
-            if lease is not None and (before is None or before[0] != lease.renewal):
-                self._renewed[id_] = (lease.renewal, now_ms)
-            elif lease is None and before is not None:
+            renewal = self._renewed.get(id_)
+            if lease is not None and (renewal is None or renewal.number != lease.renewal):
+                self._renewed[id_] = _Renewal(lease.renewal, now_ms)
+            elif lease is None and renewal is not None:
                 del self._renewed[id_]
-                self.ended.append((before[1], now_ms))
-                if now_ms - before[1] < self._ttl_ms:
-                    return f"lease {id_} of {TTL_S} s ended {now_ms - before[1]} ms after a renewal"
+                self.ended.append((renewal.time_ms, now_ms))
+                lived_ms = now_ms - renewal.time_ms
+                if lived_ms < self._ttl_ms:
+                    return f"lease {id_} of {TTL_S} s ended {lived_ms} ms after a renewal"
         return None
 
     @property

@@ -21,7 +21,7 @@ RECONNECT_MS: Final = 200
 class Watcher:
     """Watches all keys from the first revision on, and records the events.
 
-    `follow` fetches missing epoch records.
+    `fetch_records` fetches missing epoch records.
     """
 
     def __init__(
@@ -31,7 +31,7 @@ class Watcher:
         checker: ReplyChecker,
         sources: Sources,
         hosts: Sequence[Host],
-        follow: Callable[[], None],
+        fetch_records: Callable[[], None],
     ) -> None:
         self.events: list[WatchEvent] = []
         self.revision = 0
@@ -40,7 +40,7 @@ class Watcher:
         self._client = client
         self._checker = checker
         self._hosts = hosts
-        self._follow = follow
+        self._fetch_records = fetch_records
         self._core = WatchCore(checker, sources)
         self._sources = sources
         self._epoch = checker.epoch
@@ -55,20 +55,22 @@ class Watcher:
     def received(self, sender: bytes, page: Page) -> None:
         """A page arrives from the member with this key."""
         self._sources.now_ms = self._world.now_ms
-        place = self._place(sender)
-        if place is not None:
+        member = self._number_of(sender)
+        if member is not None:
             self._enter()
-            self._core.received(place, page)
-            self._follow()
+            self._core.received(member, page)
+            self._fetch_records()
             self._poll_watch()
 
     def _watch(self) -> None:
         start = max(self.revision, self.compacted) + 1
         self._core.add(KEYS[0], ALL_KEYS_END, start, prev_kv=True)
 
-    def _place(self, identity: bytes) -> int | None:
+    def _number_of(self, identity: bytes) -> int | None:
         peers = self._checker.peers
-        return next((n for n, peer in enumerate(peers) if peer.identity == identity), None)
+        return next(
+            (number for number, peer in enumerate(peers) if peer.identity == identity), None
+        )
 
     def _enter(self) -> None:
         """Continue with the members of a newly verified epoch."""
@@ -82,9 +84,9 @@ class Watcher:
         self._enter()
         self._core.tick()
         for host in self._hosts:
-            place = self._place(host.identity)
-            if place is not None:
-                self._core.connected(place)
+            member = self._number_of(host.identity)
+            if member is not None:
+                self._core.connected(member)
         self._poll_watch()
         self._world.after(RECONNECT_MS, self._reconnect)
 

@@ -16,6 +16,7 @@ from dwcp.wire.operations import (
 
 KEYS: Final = (b"k0", b"k1", b"k2", b"k3")
 ALL_KEYS_END: Final = b"k4"
+_MIX: Final = ("put",) * 5 + ("get",) * 3 + ("get all", "delete")
 SERIALIZABLE: Final = 0.2
 """The share of reads that accept old data, if fast reads are enabled."""
 COMPACTIONS: Final = 0.1
@@ -59,15 +60,15 @@ class Workload:
                 return PageRequest(key, ALL_KEYS_END, rng.randrange(3), fixed, serializable=True)
             if rng.random() < RANGE_DELETES:
                 return DeleteRangeRequest(KEYS[0], ALL_KEYS_END)
-        kind = rng.randrange(10)
-        if kind < 5:
+        kind = rng.choice(_MIX)
+        if kind == "put":
             return PutRequest(key, self._value())
-        if kind < 9:
-            old = self._serializable > 0 and rng.random() < self._serializable
-            if kind == 8:
-                return RangeRequest(KEYS[0], ALL_KEYS_END, serializable=old)
-            return RangeRequest(key, serializable=old)
-        return DeleteRangeRequest(key)
+        if kind == "delete":
+            return DeleteRangeRequest(key)
+        may_be_old = self._serializable > 0 and rng.random() < self._serializable
+        if kind == "get all":
+            return RangeRequest(KEYS[0], ALL_KEYS_END, serializable=may_be_old)
+        return RangeRequest(key, serializable=may_be_old)
 
     def _value(self) -> bytes:
         """Create a value.

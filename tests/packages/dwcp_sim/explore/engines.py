@@ -67,7 +67,7 @@ class FixedRandom:
 
     def __call__(self, bound: int) -> int:
         """Return the value for `bound`, which is below it."""
-        return self.me * bound // 13
+        return self.me * bound // 13  # there are at most 13 members
 
 
 @dataclass(slots=True)
@@ -135,9 +135,10 @@ class Engines:
         self._signers, self._verifier = keys
         self._liars = liars
         self._kinds = kinds
-        self._fingerprints = Fingerprints(
-            ("_answers", "clock") if with_time else ("_answers", "clock", "heard_ms")
-        )
+        ignored = ["_answers", "clock"]
+        if not with_time:
+            ignored.append("heard_ms")
+        self._fingerprints = Fingerprints(ignored)
         self._states: dict[bytes, int] = {}
         self._numbers: dict[bytes, int] = {}
         self._effects: dict[tuple[int, int], Effect] = {}
@@ -171,11 +172,11 @@ class Engines:
             cause = cause.inputs[0]
         if isinstance(cause, FromPeer):
             message = cause.message
-            where = getattr(message, "header", None) or getattr(
-                getattr(message, "entry", message), "header", None
-            )
-            place = "" if where is None else f" of {where.index} {where.hash().hex()[:4]}"
-            return f"{type(message).__name__}{place} from {cause.sender} to {target}"
+            header = getattr(message, "header", None)
+            if header is None and hasattr(message, "entry"):
+                header = getattr(message.entry, "header", None)
+            subject = "" if header is None else f" of {header.index} {header.hash().hex()[:4]}"
+            return f"{type(message).__name__}{subject} from {cause.sender} to {target}"
         return f"{type(cause).__name__} at {target}"
 
     def only(self, kinds: frozenset[str]) -> None:
@@ -226,14 +227,16 @@ class Engines:
         try:
             if isinstance(cause, Restart):
                 self._restart(node, me, sent)
+            elif isinstance(cause, InputGroup):
+                for event in cause.inputs:
+                    self._act(node, me, event, sent)
             else:
-                for one in cause.inputs if isinstance(cause, InputGroup) else (cause,):
-                    self._act(node, me, one, sent)
-        except BROKEN as wrong:
-            broken = f"{type(wrong).__name__}: {wrong}"
-        except BrokenPromiseError as wrong:
-            broken = f"promise: {wrong}"
-        return Effect(self._number(node, me), tuple(sent), broken)
+                self._act(node, me, cause, sent)
+        except BROKEN as error:
+            broken = f"{type(error).__name__}: {error}"
+        except BrokenPromiseError as error:
+            broken = f"promise: {error}"
+        return Effect(self._state_number(node, me), tuple(sent), broken)
 
     def _restart(self, node: ExploredMember, me: int, sent: list[int]) -> None:
         if node.restarts:
@@ -254,20 +257,22 @@ class Engines:
             ready = node.replica.step(due.popleft())
             for record in ready.persist:
                 node.promises.durable(record)
-            node.disk += ready.persist if self.restartable else ()
+            if self.restartable:
+                node.disk += ready.persist
             self._send(node, me, ready, sent)
             for entry in ready.apply:
                 header = entry.header
-                later = node.replica.status().epoch > header.epoch
-                node.executed.append(Executed(header.index, header.epoch, header.hash(), later))
+                by_record = node.replica.status().epoch > header.epoch
+                node.executed.append(Executed(header.index, header.epoch, header.hash(), by_record))
                 due.append(self._applied(node, header.index))
             for reported in ready.events:
-                self._record_event(reported)
+                self._check_event(reported)
 
     def _send(self, node: ExploredMember, me: int, ready: Ready, sent: list[int]) -> None:
         for out in ready.send:
             node.promises.sent(out.message, node.restarts, mute=False)
-            for target in range(self.n) if out.to == EVERYONE else (out.to,):
+            targets = range(self.n) if out.to == EVERYONE else (out.to,)
+            for target in targets:
                 number = None if target == me else self.message_number(me, target, out.message)
                 if number is not None:
                     node.sent |= 1 << number
@@ -276,18 +281,19 @@ class Engines:
     def _applied(self, node: ExploredMember, index: int) -> Applied:
         if index % self.genesis.settings.checkpoint_interval:
             return Applied(index, None)
-        state = digest("state", b"".join(one.hash for one in node.executed))
+        state = digest("state", b"".join(entry.hash for entry in node.executed))
         node.promises.states[index] = state
         return Applied(index, state)
 
-    def _record_event(self, event: object) -> None:
+    def _check_event(self, event: object) -> None:
         match event:
             case Halted(reason):
                 raise AssertionError(f"halted: {reason}")
             case EvidenceFound(member):
                 assert member in self._liars, f"convicted the honest member {member}"
 
-    def _number(self, node: ExploredMember, me: int) -> int:
+    def _state_number(self, node: ExploredMember, me: int) -> int:
+        # A member restarts at most once. After that, its disk cannot affect anything.
         disk = node.disk if self.restartable and not node.restarts else ()
         key = self._fingerprints.of(
             (me, node.sent, node.restarts, node.executed, disk, node.replica)
@@ -303,14 +309,16 @@ class Engines:
 
 def _pickled(node: ExploredMember) -> bytes:
     """Convert a member into bytes, without the attributes that an engine can look up itself."""
-    held = {name: one for name, one in vars(node.replica).items() if name not in LOOKED_UP}
+    attributes = {
+        name: value for name, value in vars(node.replica).items() if name not in LOOKED_UP
+    }
     rest: list[Any] = [node.promises, node.executed, node.disk, node.restarts, node.sent]
-    return pickle.dumps((held, *rest), 5)
+    return pickle.dumps((attributes, *rest), 5)
 
 
 def _unpickled(pickled: bytes) -> ExploredMember:
-    held, *rest = pickle.loads(pickled)
+    attributes, *rest = pickle.loads(pickled)
     replica = Replica.__new__(Replica)
-    vars(replica).update(held)
+    vars(replica).update(attributes)
     replica._use_driver()
     return ExploredMember(replica, *rest)

@@ -50,14 +50,14 @@ class Fingerprints:
         if isinstance(value, Struct):
             return self._message(value)
         if isinstance(value, OrderedDict):
-            return tuple((self._plain(key), self._plain(one)) for key, one in value.items())
+            return tuple((self._plain(key), self._plain(item)) for key, item in value.items())
         if isinstance(value, dict):
-            pairs = ((self._plain(key), self._plain(one)) for key, one in value.items())
-            return (*sorted(pairs, key=repr),)
+            pairs = ((self._plain(key), self._plain(item)) for key, item in value.items())
+            return tuple(sorted(pairs, key=repr))
         if isinstance(value, tuple | list | deque):
             return tuple(map(self._plain, value))
         if isinstance(value, set | frozenset):
-            return (*sorted(map(self._plain, value), key=repr),)
+            return tuple(sorted(map(self._plain, value), key=repr))
         return value.value if isinstance(value, Enum) else self._object(value)
 
     def _message(self, message: Struct) -> Plain:
@@ -78,18 +78,15 @@ class Fingerprints:
             return getattr(value, "__qualname__", kind.__name__)
         names = self._fields.get(kind)
         if names is None:
-            entries = [name for base in kind.__mro__ for name in getattr(base, "__slots__", ())]
-            names = self._fields[kind] = tuple(n for n in sorted(entries) if self._matters(n))
-        held = [(name, getattr(value, name)) for name in names if hasattr(value, name)]
-        held += [
-            (n, v) for n, v in getattr(value, "__dict__", {}).items() if n not in self._ignored
-        ]
-        return (kind.__name__, *((name, self._plain(one)) for name, one in sorted(held, key=_name)))
+            slots = [name for base in kind.__mro__ for name in getattr(base, "__slots__", ())]
+            names = tuple(filter(self._matters, sorted(slots)))
+            self._fields[kind] = names
+        attributes = {name: getattr(value, name) for name in names if hasattr(value, name)}
+        unslotted = getattr(value, "__dict__", {})
+        attributes |= {name: unslotted[name] for name in unslotted.keys() - self._ignored}
+        pairs = ((name, self._plain(attributes[name])) for name in sorted(attributes))
+        return (kind.__name__, *pairs)
 
     def _matters(self, name: str) -> bool:
         """A vote's signature depends on its content, so it is left out."""
         return name not in self._ignored and name != "sig"
-
-
-def _name(pair: tuple[str, object]) -> str:
-    return pair[0]

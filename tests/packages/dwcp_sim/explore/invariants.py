@@ -43,18 +43,27 @@ class EpochStart:
 
 
 @dataclass(frozen=True, slots=True)
+class Prepared:
+    """An entry with a prepared certificate, and the leader of its term."""
+
+    epoch: int
+    term: int
+    index: int
+    hash: bytes
+    leader: int
+
+
+@dataclass(frozen=True, slots=True)
 class EngineSummary:
     """A summary of an engine.
 
-    It contains the executed entries, the epoch records, the highest prepared certificate with the
-    leader of its term, and the log that the engine's SEAL states. `certified` is the prepared
-    certificate's epoch, term, index and hash.
+    It contains the executed entries, the epoch records, the highest prepared certificate, and the
+    log that the engine's SEAL states.
     """
 
     executed: tuple[Executed, ...]
     records: tuple[EpochStart, ...]
-    certified: tuple[int, int, int, bytes] | None
-    leader: int | None
+    prepared: Prepared | None
     epoch: int
     sealed: bool
     statement: Statement
@@ -64,17 +73,19 @@ def summarize(replica: Replica, executed: Sequence[Executed]) -> EngineSummary:
     """Summarize an engine that has executed these entries."""
     core = replica._core
     certificate = core.certificates.highest_prepared
-    prepared = None if certificate is None else certificate.header
+    prepared = None
+    if certificate is not None:
+        header = certificate.header
+        leader = core.record.primary(header.term)
+        prepared = Prepared(header.epoch, header.term, header.index, header.hash(), leader)
+    records = (certified.record for certified in replica.certified)
     return EngineSummary(
         executed=tuple(executed),
         records=tuple(
-            EpochStart(r.epoch, r.hash(), r.start_index, r.start_hash)
-            for r in (one.record for one in replica.certified)
+            EpochStart(record.epoch, record.hash(), record.start_index, record.start_hash)
+            for record in records
         ),
-        certified=None
-        if prepared is None
-        else (prepared.epoch, prepared.term, prepared.index, prepared.hash()),
-        leader=None if prepared is None else core.record.primary(prepared.term),
+        prepared=prepared,
         epoch=core.record.epoch,
         sealed=core.phase.sealed,
         statement=statement_of(replica),
@@ -84,17 +95,17 @@ def summarize(replica: Replica, executed: Sequence[Executed]) -> EngineSummary:
 def statement_of(replica: Replica) -> Statement:
     """The statement of this engine's SEAL, or of the one that it would send now."""
     core = replica._core
-    held = core.ending.statements.get(core.me) if core.phase.sealed else None
-    if held is not None:
-        return held
-    point = core.checkpoints.stable_point
-    base = point or Point(core.record.start_index, core.record.start_hash, 0)
+    sealed = core.ending.statements.get(core.me) if core.phase.sealed else None
+    if sealed is not None:
+        return sealed
+    checkpoint = core.checkpoints.stable_point
+    base = checkpoint or Point(core.record.start_index, core.record.start_hash, 0)
     log = LogBranch.of(base, [logged.header for logged in core.log.after(base.index)])
     prepared, headers = shown_certificate(core, core.checkpoints.low)
-    certified = None if prepared is None else LogBranch.of(base, headers or log.headers)
-    if certified is not None and prepared is not None:
-        certified = certified.prefix(prepared.header.index)
-    return Statement(log, certified, point)
+    certified = None
+    if prepared is not None:
+        certified = LogBranch.of(base, headers or log.headers).prefix(prepared.header.index)
+    return Statement(log, certified, checkpoint)
 
 
 def violated_invariant(
@@ -108,37 +119,45 @@ def violated_invariant(
     `lies` are the states of engines with the liar's key. The liar's SEAL can show any of them, or
     nothing.
     """
-    violation = _chains(summaries) or _places(summaries) or _records(summaries)
-    return violation or _seals(n, summaries, lies, liar)
+    violation = (
+        _check_executed(summaries) or _check_certificates(summaries) or _check_records(summaries)
+    )
+    return violation or _check_seals(n, summaries, lies, liar)
 
 
-def _chains(summaries: Sequence[EngineSummary]) -> str:
+def _check_executed(summaries: Sequence[EngineSummary]) -> str:
     chain: dict[int, bytes] = {}
-    for one in summaries:
-        for entry in one.executed:
+    for summary in summaries:
+        for entry in summary.executed:
             if chain.setdefault(entry.index, entry.hash) != entry.hash:
                 return f"agreement: two entries were executed at {entry.index}"
     return ""
 
 
-def _places(summaries: Sequence[EngineSummary]) -> str:
-    places: dict[tuple[int, int, int], bytes] = {}
-    for one in summaries:
-        if one.certified is not None:
-            epoch, term, index, hash_ = one.certified
-            if places.setdefault((epoch, term, index), hash_) != hash_:
-                return (
-                    f"agreement: two prepared certificates in epoch {epoch}, term {term} at {index}"
-                )
+def _prepared(summaries: Sequence[EngineSummary]) -> list[Prepared]:
+    return [summary.prepared for summary in summaries if summary.prepared is not None]
+
+
+def _check_certificates(summaries: Sequence[EngineSummary]) -> str:
+    hashes: dict[tuple[int, int, int], bytes] = {}
+    for prepared in _prepared(summaries):
+        position = (prepared.epoch, prepared.term, prepared.index)
+        if hashes.setdefault(position, prepared.hash) != prepared.hash:
+            return (
+                f"agreement: two prepared certificates in epoch {prepared.epoch}, "
+                f"term {prepared.term} at {prepared.index}"
+            )
     return ""
 
 
-def _records(summaries: Sequence[EngineSummary]) -> str:
+def _check_records(summaries: Sequence[EngineSummary]) -> str:
     records: dict[int, EpochStart] = {}
-    for begun in (one for member in summaries for one in member.records):
-        if records.setdefault(begun.epoch, begun) != begun:
-            return f"agreement: two records of epoch {begun.epoch}"
-    for entry in (one for member in summaries for one in member.executed):
+    for summary in summaries:
+        for start in summary.records:
+            if records.setdefault(start.epoch, start) != start:
+                return f"agreement: two records of epoch {start.epoch}"
+    executed = (entry for summary in summaries for entry in summary.executed)
+    for entry in executed:
         following = records.get(entry.epoch + 1)
         if following is None:
             continue
@@ -149,7 +168,7 @@ def _records(summaries: Sequence[EngineSummary]) -> str:
     return ""
 
 
-def _seals(
+def _check_seals(
     n: int, summaries: Sequence[EngineSummary], lies: Sequence[EngineSummary], liar: int | None
 ) -> str:
     """Check every possible quorum of SEALs: none may lose entries that must be kept.
@@ -157,20 +176,25 @@ def _seals(
     These are final entries, and those certified under an honest leader. Once the next record is
     decided, only the SEALs in it count, and entries that it drops are lost legitimately.
     """
-    for epoch in sorted({one.epoch for one in summaries}):
-        honest = [one.statement for one in summaries if one.epoch == epoch]
-        lying = [one.statement for one in lies if one.epoch == epoch]
-        lying += [Statement(s.log.prefix(s.log.base.index), None, s.checkpoint) for s in honest[:1]]
+    for epoch in sorted({summary.epoch for summary in summaries}):
+        honest = [summary.statement for summary in summaries if summary.epoch == epoch]
+        lying = [summary.statement for summary in lies if summary.epoch == epoch]
+        log = honest[0].log
+        empty_log = log.prefix(log.base.index)
+        lying.append(Statement(empty_log, None, honest[0].checkpoint))
+
         promised = {
             Point(entry.index, entry.hash, 0)
-            for one in summaries
-            for entry in one.executed
+            for summary in summaries
+            for entry in summary.executed
             if entry.epoch == epoch and not entry.by_record
         }
-        if all(one.epoch <= epoch for one in summaries):
+        if all(summary.epoch <= epoch for summary in summaries):
             promised |= _committed(summaries, epoch, liar)
-        for chosen in _choices(honest, lying, quorum(n)) if promised else ():
-            if not _extends(chosen, promised):
+        if not promised:
+            continue
+        for chosen in _quorums(honest, lying, quorum(n)):
+            if not _keeps_all(chosen, promised):
                 return f"final: a quorum of SEALs of epoch {epoch} loses what was promised"
     return ""
 
@@ -178,21 +202,22 @@ def _seals(
 def _committed(summaries: Sequence[EngineSummary], epoch: int, liar: int | None) -> set[Point]:
     """Entries with a prepared certificate from a term that an honest member led."""
     return {
-        Point(one.certified[2], one.certified[3], 0)
-        for one in summaries
-        if one.certified is not None and one.certified[0] == epoch and one.leader != liar
+        Point(prepared.index, prepared.hash, 0)
+        for prepared in _prepared(summaries)
+        if prepared.epoch == epoch and prepared.leader != liar
     }
 
 
-def _choices(
+def _quorums(
     honest: list[Statement], lying: list[Statement], size: int
 ) -> Iterator[tuple[Statement, ...]]:
+    """Every quorum of statements that has at most one of the liar."""
     yield from combinations(honest, size)
     for some, lie in product(combinations(honest, size - 1), lying):
         yield (*some, lie)
 
 
-def _extends(statements: tuple[Statement, ...], finals: Iterable[Point]) -> bool:
+def _keeps_all(statements: tuple[Statement, ...], finals: Iterable[Point]) -> bool:
     try:
         start = recover(statements)
     except UnsafeStartError:

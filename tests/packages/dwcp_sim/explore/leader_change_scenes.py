@@ -45,11 +45,11 @@ def _sealed(builder: SceneBuilder) -> list[Seal]:
     trigger = builder.panics(0, 1)
     for member in (0, 2, 3):
         builder.deliver_from_liar(member, trigger)
-    bare = builder.liar_seal(1, trigger)
+    empty_seal = builder.liar_seal(1, trigger)
     for member in (0, 2, 3):
         builder.deliver_all(member, Seal)
-        builder.deliver_from_liar(member, bare)
-    return [builder.sent_seal(0), bare, builder.sent_seal(2), builder.sent_seal(3)]
+        builder.deliver_from_liar(member, empty_seal)
+    return [builder.sent_seal(0), empty_seal, builder.sent_seal(2), builder.sent_seal(3)]
 
 
 def slot_third() -> SearchCluster:
@@ -66,11 +66,14 @@ def slot_third() -> SearchCluster:
     first = builder.value(0, (seals[1], seals[2], seals[3]))
     invented = builder.value(0, (seals[0], seals[1], seals[3]))
 
+    # View 0: only member 0 gets a prepared certificate.
     for member in (0, 2):
         builder.deliver_from_liar(member, builder.slot_proposal(1, first))
     builder.deliver_from(2, 0, SlotVote)
-    builder.deliver_from_liar(0, builder.slot_votes(1, 0, first.record.hash())[0])
+    prepare, _ = builder.slot_votes(1, 0, first.record.hash())
+    builder.deliver_from_liar(0, prepare)
 
+    # View 1: members 2 and 3 prepare another value, and member 2 decides it.
     for member in (2, 3):
         builder.advance_time(member, 600)
     builder.deliver_from_liar(2, builder.slot_change(1, 1))
@@ -84,11 +87,10 @@ def slot_third() -> SearchCluster:
     builder.deliver_from(3, 2, SlotVote, "slot-commit")
     builder.deliver_from_liar(2, commit)
 
+    # View 2: member 3 and the liar ask for it, which makes f+1. The search starts here.
     builder.advance_time(3, 1500)
     builder.deliver_from(3, 0, SlotChange)
-    builder.deliver_from_liar(
-        0, builder.slot_change(1, 2)
-    )  # f+1 members now ask for the third view
+    builder.deliver_from_liar(0, builder.slot_change(1, 2))
     builder.drop_sent_messages(builder.last_sent(0, 3, SlotChange))
     for value in (first, decided, invented):
         votes = builder.slot_votes(1, 2, value.record.hash())
@@ -102,10 +104,10 @@ def slot_third() -> SearchCluster:
 
 def _accepted(builder: SceneBuilder, member: int) -> SlotValue:
     """The value that a member has accepted last."""
-    at = builder.cluster.members.index(member)
-    slot = builder.engines.engine(builder.cluster.start[at])._core.ending.slot
+    slot = builder.engine_of(member)._core.ending.slot
     assert slot.voted is not None, "the member has accepted a value"
-    return slot.values[slot.voted[1]]
+    _, value_hash = slot.voted
+    return slot.values[value_hash]
 
 
 def _unproven(view: int, value: SlotValue) -> SlotCertificate:
@@ -127,13 +129,15 @@ def raft_election() -> SearchCluster:
     builder = SceneBuilder("raft", RAFT_KINDS, liar=0)
     first = builder.proposal(0)
     second = builder.proposal(0, first.header)
+    # Epoch 0, term 1, and the index, term and hash before the first entry.
     start = (0, 1, 0, 0, builder.genesis.start_hash)
     builder.deliver_from_liar(1, Append(*start, (first,)))
     builder.deliver_from_liar(2, Append(*start, (first, second)))
     builder.deliver_from_liar(3, Append(*start, (first,)))
-    votes = tuple(VoteSig(m, builder.votes(m, first.header)[0].sig) for m in (1, 3))
+    votes = tuple(VoteSig(member, builder.prepare(member, first.header).sig) for member in (1, 3))
     certificate = Certificate("prepare", first.header, b"", votes)
     builder.deliver_from_liar(1, Append(0, 1, 1, 1, first.header.hash(), (), (certificate,)))
+
     for member in (1, 2, 3):
         builder.advance_time(member, 5000)
     asked = ((1, 2), (1, 3), (2, 1), (2, 3))
@@ -154,11 +158,13 @@ def raft_committed() -> SearchCluster:
         builder.deliver_from(0, member, Append)
         builder.deliver_from(member, 0, Prepare)
     builder.deliver_from(0, 1, Append)
+
     builder.deliver(0, builder.put("second"), settle=False)
     for member in (2, 3, 3):  # a member that is behind gets the rest after its answer
         builder.deliver_from(0, member, Append, bare=True)
         builder.deliver_from(member, 0, Appended)
         builder.deliver_from(member, 0, Prepare)
+
     builder.engines.cut_off = frozenset({0})
     builder.engines.only(RAFT_KINDS)
     for member in (2, 3, 1):
@@ -213,9 +219,10 @@ def two_terms() -> SearchCluster:
         builder.deliver_from_liar(member, PrePrepare(entry))
     builder.deliver_from(2, 3, Prepare)
     # the longer of two logs without certificates
-    for other in (below, builder.proposal(0, below.header)):
-        builder.deliver_from_liar(1, PrePrepare(other))
+    for rival in (below, builder.proposal(0, below.header)):
+        builder.deliver_from_liar(1, PrePrepare(rival))
     builder.drop_sent_messages()
+
     for member in (1, 2):
         builder.give_up_first_view(member)
     builder.deliver_from_liar(1, builder.empty_view_change(0, 2))
@@ -223,12 +230,12 @@ def two_terms() -> SearchCluster:
     builder.deliver_from(1, 2, NewView)
     builder.deliver_from(2, 1, FetchBodies)
     builder.deliver_from(1, 2, Bodies)
+
     (number,) = builder.sent(NewView, 2)
-    first = builder.engines.causes[number]
-    assert isinstance(first, FromPeer), "the input is a message"
-    assert isinstance(first.message, NewView), "only this kind was selected"
-    builder.deliver_from_liar(1, builder.votes(0, first.message.first.header)[0])
+    new_view = builder.message(number, NewView)
+    builder.deliver_from_liar(1, builder.prepare(0, new_view.first.header))
     builder.deliver_from(2, 1, Prepare)
+
     builder.engines.only(frozenset({"Panics", "Commit"}))
     builder.drop_sent_messages()
     builder.allow_lie(builder.panics(0, 1))

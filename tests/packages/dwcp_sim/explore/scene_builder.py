@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, TypeVar
 
 import msgspec
 
@@ -18,6 +18,7 @@ from dwcp.wire.records import (
 from dwcp.wire.signing import Scope, digest
 from dwcp_replica.consensus.effects import Alarm, FromPeer, Submit, Tick
 from dwcp_replica.consensus.epochs import values
+from dwcp_replica.consensus.replica import Replica
 from dwcp_runtime.wire.epochs import (
     Panic,
     Panics,
@@ -33,11 +34,12 @@ from dwcp_runtime.wire.peer import Commit, PeerMessage, Prepare, PrePrepare, Sta
 from dwcp_runtime.wire.switch import AdminOrder, AdminSwitch, RequestedSwitch, Switch, SwitchRequest
 from dwcp_sim.clients.admin import NEVER_MS
 from dwcp_sim.explore.engines import START_MS, Cause, Engines
-from dwcp_sim.explore.search import SearchCluster, bits, deliver_input
+from dwcp_sim.explore.search import SearchCluster, bits, deliver_input, with_engine
 from dwcp_sim.world.crypto import HashSigner, HashVerifier, genesis_of
 from dwcp_sim.world.host import WALL_START_MS
 
 MEMBERS: Final = 4
+Message = TypeVar("Message")
 
 
 class SceneBuilder:
@@ -83,6 +85,11 @@ class SceneBuilder:
         """The scope of signatures in the current epoch."""
         return scope_of(self.genesis, self.record)
 
+    def engine_of(self, member: int) -> Replica:
+        """A copy of a member's engine in its current state."""
+        position = self.cluster.members.index(member)
+        return self.engines.engine(self.cluster.start[position])
+
     # --- events --------------------------------------------------------------------------------
 
     def put(self, value: str) -> Submit:
@@ -101,11 +108,12 @@ class SceneBuilder:
         """
         queue = [self.engines.cause(member, cause)]
         while queue:
-            self.cluster.start, sent, wrong = deliver_input(
+            self.cluster.start, sent, violation = deliver_input(
                 self.cluster, self.cluster.start, queue.pop(0)
             )
-            assert not wrong, wrong
-            queue += sent if settle else ()
+            assert not violation, violation
+            if settle:
+                queue += sent
 
     def next_epoch(self, *members: int) -> None:
         """Start the next epoch with PANICs of these members. All undelivered messages are lost."""
@@ -114,7 +122,7 @@ class SceneBuilder:
         cores = [self.engines.engine(state)._core for state in self.cluster.start]
         self.record = cores[0].record
         assert self.record.epoch == 1, "the next epoch has begun"
-        assert all(one.record.epoch == 1 and not one.phase.waiting for one in cores), (
+        assert all(core.record.epoch == 1 and not core.phase.waiting for core in cores), (
             "on all members"
         )
         self.drop_sent_messages()
@@ -134,11 +142,10 @@ class SceneBuilder:
 
     def deliver_to_twin(self, twin: int, cause: Cause) -> tuple[int, ...]:
         """Deliver an input to one of a liar's two engines. Its messages are not delivered yet."""
-        at = self.cluster.honest + twin
-        effect = self.engines.step(
-            self.cluster.start[at], self.engines.cause(self.cluster.members[at], cause)
-        )
-        self.cluster.start = (*self.cluster.start[:at], effect.state, *self.cluster.start[at + 1 :])
+        position = self.cluster.honest + twin
+        number = self.engines.cause(self.cluster.members[position], cause)
+        effect = self.engines.step(self.cluster.start[position], number)
+        self.cluster.start = with_engine(self.cluster.start, position, effect.state)
         return effect.sent
 
     def sent(self, kind: type[PeerMessage], to: int) -> list[int]:
@@ -146,12 +153,12 @@ class SceneBuilder:
         mask = 0
         for state in self.cluster.start:
             mask |= self.engines.known[state].sent
-        return [
-            number
-            for number in bits(mask & self.engines.inputs_for[to])
-            if isinstance(cause := self.engines.causes[number], FromPeer)
-            and isinstance(cause.message, kind)
-        ]
+        numbers = []
+        for number in bits(mask & self.engines.inputs_for[to]):
+            cause = self.engines.causes[number]
+            if isinstance(cause, FromPeer) and isinstance(cause.message, kind):
+                numbers.append(number)
+        return numbers
 
     def deliver_all(self, member: int, kind: type[PeerMessage]) -> None:
         """Deliver all messages of one kind to a member, but not the resulting ones."""
@@ -159,7 +166,13 @@ class SceneBuilder:
             self.deliver(member, self.engines.causes[number], settle=False)
 
     def deliver_from(
-        self, by: int, member: int, kind: type[PeerMessage], phase: str = "", *, bare: bool = False
+        self,
+        sender: int,
+        member: int,
+        kind: type[PeerMessage],
+        phase: str = "",
+        *,
+        bare: bool = False,
     ) -> None:
         """Deliver messages of one kind from one member to another, but not the resulting ones.
 
@@ -169,14 +182,14 @@ class SceneBuilder:
             cause = self.engines.causes[number]
             assert isinstance(cause, FromPeer), "the input is a message"
             message = cause.message
-            if cause.sender != by or (bare and getattr(message, "certificates", None)):
+            if cause.sender != sender or (bare and getattr(message, "certificates", None)):
                 continue
             if phase in ("", getattr(message, "phase", "")):
                 self.deliver(member, cause, settle=False)
 
-    def last_sent(self, by: int, to: int, kind: type[PeerMessage]) -> int:
+    def last_sent(self, sender: int, to: int, kind: type[PeerMessage]) -> int:
         """The number of the latest message of one kind from one member to another."""
-        return max(number for number in self.sent(kind, to) if self._from(number) == by)
+        return max(number for number in self.sent(kind, to) if self._sender_of(number) == sender)
 
     def drop_sent_messages(self, *kept: int) -> None:
         """Drop all messages that were sent so far, except these."""
@@ -230,21 +243,28 @@ class SceneBuilder:
     def stop_twins(self) -> None:
         """Stop a liar's engines. Their messages can still arrive at any time."""
         honest = self.cluster.honest
-        known = [self.engines.known[state] for state in self.cluster.start[honest:]]
-        for one in known:
-            self.cluster.anytime |= one.sent
-        self.cluster.lies = tuple(one.summary for one in known)
+        twins = [self.engines.known[state] for state in self.cluster.start[honest:]]
+        for twin in twins:
+            self.cluster.anytime |= twin.sent
+        self.cluster.lies = tuple(twin.summary for twin in twins)
         self.cluster.members = self.cluster.members[:honest]
         self.cluster.start = self.cluster.start[:honest]
 
     # --- messages that a liar can sign -----------------------------------------------------------
 
+    def prepare(self, me: int, header: EntryHeader) -> Prepare:
+        """A member's PREPARE for an entry."""
+        signed = vote_signing_bytes(self.scope, "prepare", header)
+        return Prepare(header, me, self.signers[me].sign(signed))
+
+    def commit(self, me: int, header: EntryHeader) -> Commit:
+        """A member's COMMIT for an entry."""
+        signed = vote_signing_bytes(self.scope, "commit", header)
+        return Commit(header, me, self.signers[me].sign(signed))
+
     def votes(self, me: int, header: EntryHeader) -> tuple[Prepare, Commit]:
         """A member's two votes for an entry."""
-        sign = self.signers[me].sign
-        prepare = sign(vote_signing_bytes(self.scope, "prepare", header))
-        commit = sign(vote_signing_bytes(self.scope, "commit", header))
-        return Prepare(header, me, prepare), Commit(header, me, commit)
+        return self.prepare(me, header), self.commit(me, header)
 
     def panics(self, *members: int) -> Panics:
         """PANICs of these members in the current epoch."""
@@ -274,9 +294,8 @@ class SceneBuilder:
     def proposal(self, me: int, below: EntryHeader | None = None) -> Entry:
         """An entry of the first term with one request, signed by a member."""
         body = msgspec.msgpack.encode(Batch(self.now_ms, (self.put(f"by {me}").envelope,)))
-        index, prev = (
-            (1, self.genesis.start_hash) if below is None else (below.index + 1, below.hash())
-        )
+        index = 1 if below is None else below.index + 1
+        prev = self.genesis.start_hash if below is None else below.hash()
         header = EntryHeader(0, 1, index, batch_digest(body), prev, bytes(64))
         sig = self.signers[me].sign(header.signing_bytes(self.scope))
         return Entry(msgspec.structs.replace(header, sig=sig), body)
@@ -301,29 +320,32 @@ class SceneBuilder:
             votes.append(SlotVote(0, view, value, phase, me, self.signers[me].sign(signed)))
         return votes
 
-    def proposed(self, number: int) -> EntryHeader:
-        """The header in a PRE-PREPARE."""
+    def message(self, number: int, kind: type[Message]) -> Message:
+        """The message with this number, which must be of this kind."""
         cause = self.engines.causes[number]
         assert isinstance(cause, FromPeer), "the input is a message"
-        assert isinstance(cause.message, PrePrepare), "only this kind was selected"
-        return cause.message.entry.header
+        assert isinstance(cause.message, kind), "only this kind was selected"
+        return cause.message
+
+    def proposed(self, number: int) -> EntryHeader:
+        """The header in a PRE-PREPARE."""
+        return self.message(number, PrePrepare).entry.header
 
     def sent_seal(self, me: int) -> Seal:
         """The SEAL that a member has sent."""
-        (number,) = [n for n in self.sent(Seal, (me + 2) % MEMBERS) if self._from(n) == me]
-        cause = self.engines.causes[number]
-        assert isinstance(cause, FromPeer), "the input is a message"
-        assert isinstance(cause.message, Seal), "only this kind was selected"
-        return cause.message
+        receiver = (me + 2) % MEMBERS  # a SEAL goes to all others, so any of them will do
+        (number,) = [
+            number for number in self.sent(Seal, receiver) if self._sender_of(number) == me
+        ]
+        return self.message(number, Seal)
 
-    def _from(self, number: int) -> int | None:
+    def _sender_of(self, number: int) -> int | None:
         cause = self.engines.causes[number]
         return cause.sender if isinstance(cause, FromPeer) else None
 
     def value(self, member: int, seals: tuple[Seal, ...]) -> SlotValue:
         """The slot's value for these SEALs, as an honest member computes it."""
-        at = self.cluster.members.index(member)
-        value = values.value_of(self.engines.engine(self.cluster.start[at])._core, seals, member)
+        value = values.value_of(self.engine_of(member)._core, seals, member)
         assert isinstance(value, SlotValue), value
         return value
 

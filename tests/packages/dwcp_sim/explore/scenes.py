@@ -32,6 +32,7 @@ from dwcp_sim.explore.search import (
 )
 
 WAITS: Final = 3
+"""How often time passes at the end of a whole run."""
 
 
 def equivocation_pbft() -> SearchCluster:
@@ -44,7 +45,7 @@ def equivocation_pbft() -> SearchCluster:
     for twin, value in enumerate(("this", "that")):
         builder.deliver_to_twin(twin, builder.put(value))
     for number in builder.sent(PrePrepare, 1):
-        builder.allow_lie(builder.votes(0, builder.proposed(number))[1])
+        builder.allow_lie(builder.commit(0, builder.proposed(number)))
     builder.stop_twins()
     builder.allow_lie(builder.panics(0, 1))
     return builder.cluster
@@ -110,7 +111,7 @@ def lying_switch(*, admin: bool) -> SearchCluster:
     switch = builder.order_of(epoch=1) if admin else builder.request_of(0)
     entry = builder.entry_of(0, switch)
     builder.allow_lie(PrePrepare(entry))
-    vote = VoteSig(0, builder.votes(0, entry.header)[0].sig)
+    vote = VoteSig(0, builder.prepare(0, entry.header).sig)
     builder.allow_lie(SwitchProof(entry, (), Certificate("prepare", entry.header, b"", (vote,))))
     builder.allow_lie(builder.panics(0))
     builder.allow_lie(builder.panics(0, 0))
@@ -133,22 +134,24 @@ def slot(*, late: bool, one_start: bool = False) -> SearchCluster:
     trigger = builder.panics(0, 1)
     for member in (0, 2, 3):
         builder.deliver(member, FromPeer(1, trigger), settle=False)
-    bare = builder.liar_seal(1, trigger)
+    empty_seal = builder.liar_seal(1, trigger)
     for member in (0, 2, 3):
         builder.deliver_all(member, Seal)
-        builder.deliver(member, FromPeer(1, bare), settle=False)
-    seals = [builder.sent_seal(0), bare, builder.sent_seal(2), builder.sent_seal(3)]
+        builder.deliver(member, FromPeer(1, empty_seal), settle=False)
+    seals = [builder.sent_seal(0), empty_seal, builder.sent_seal(2), builder.sent_seal(3)]
+
     builder.engines.only(frozenset({"SlotProposal", "SlotVote", "SlotChange"}))
-    for shown, receivers in (((0, 1, 2), (0, 2)), ((1, 2, 3), (2, 3))):
-        value = builder.value(0, tuple(seals[member] for member in shown))
+    for sealers, receivers in (((0, 1, 2), (0, 2)), ((1, 2, 3), (2, 3))):
+        value = builder.value(0, tuple(seals[member] for member in sealers))
         proposal = builder.slot_proposal(1, value)
         votes = [FromPeer(1, vote) for vote in builder.slot_votes(1, 0, value.record.hash())]
         for to in receivers:  # the member that forwards a proposal is asked for missing data
-            builder.anytime(to, InputGroup((FromPeer(2 if to == 0 else 0, proposal), *votes)))
+            forwarder = 2 if to == 0 else 0
+            builder.anytime(to, InputGroup((FromPeer(forwarder, proposal), *votes)))
     if late:
         builder.allow_lie(builder.slot_change(1, 1))
-    for number in builder.ticks_after(500) if late else ():
-        builder.cluster.anytime |= 1 << number
+        for number in builder.ticks_after(500):
+            builder.cluster.anytime |= 1 << number
     return builder.cluster
 
 
@@ -160,10 +163,10 @@ def whole(protocol: Protocol, *, crashes: bool, liar: int | None = None) -> Sear
     """
     builder = SceneBuilder(protocol, liar=liar, twins=True, crashes=crashes, with_time=True)
     cause = builder.engines.cause
-    other = () if liar is None else builder.deliver_to_twin(1, builder.put("other"))
+    twin_messages = () if liar is None else builder.deliver_to_twin(1, builder.put("other"))
     script = [
         (
-            *other,
+            *twin_messages,
             cause(0, builder.put("first")),
         ),
         (cause(0, builder.put("second")), cause(1, Alarm()), cause(2, Alarm())),
@@ -199,14 +202,14 @@ SCENES: Final = {
         "a PBFT primary proposes two entries for one index and votes for both; the epoch may end",
         equivocation_pbft,
         search_all_orders,
-        Bound(3, 100_000),
+        Bound(depth_max=3, states_max=100_000),
         ALL,
     ),
     "equivocation-raft": Scene(
         "a Raft leader runs twice with one key and proposes two entries; the epoch may end",
         equivocation_raft,
         search_all_orders,
-        Bound(6, 100_000),
+        Bound(depth_max=6, states_max=100_000),
         ALL,
     ),
     "one-certificate": Scene(
@@ -248,7 +251,7 @@ SCENES: Final = {
         "an entry is final at one member, the slot's primary lacks it, and a liar's SEAL hides it",
         seal_sets,
         search_all_orders,
-        Bound(3, 100_000),
+        Bound(depth_max=3, states_max=100_000),
         ALL,
     ),
     "slot": Scene(
@@ -269,8 +272,8 @@ SCENES: Final = {
         "like `slot`, but members may time out and move to the slot's next view",
         partial(slot, late=True),
         search_all_orders,
-        Bound(2, 100_000),
-        Bound(1000, 2000),
+        Bound(depth_max=2, states_max=100_000),
+        Bound(depth_max=1000, states_max=2000),
     ),
     "slot-third-view": Scene(
         "the slot's third view, after one value was prepared and another one decided",

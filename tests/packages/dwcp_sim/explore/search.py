@@ -92,9 +92,14 @@ class SearchCluster:
 def bits(mask: int) -> Iterator[int]:
     """The numbers of the bits that are set."""
     while mask:
-        low = mask & -mask
-        yield low.bit_length() - 1
-        mask ^= low
+        lowest_bit = mask & -mask
+        yield lowest_bit.bit_length() - 1
+        mask ^= lowest_bit
+
+
+def with_engine(state: State, position: int, engine_state: int) -> State:
+    """The state of the cluster after one engine has changed."""
+    return (*state[:position], engine_state, *state[position + 1 :])
 
 
 class InvariantChecker:
@@ -120,11 +125,11 @@ class InvariantChecker:
     def _judge(self, state: State) -> str:
         engines = self._cluster.engines
         honest = self._cluster.honest
-        summaries = [engines.known[one].summary for one in state]
-        for one in summaries[:honest]:
-            self.epochs = max(self.epochs, one.epoch + 1)
-            self.final = max(self.final, len(one.executed))
-        ended = any(one.sealed or one.epoch > self._epoch for one in summaries[:honest])
+        summaries = [engines.known[number].summary for number in state]
+        for summary in summaries[:honest]:
+            self.epochs = max(self.epochs, summary.epoch + 1)
+            self.final = max(self.final, len(summary.executed))
+        ended = any(summary.sealed or summary.epoch > self._epoch for summary in summaries[:honest])
         if self._cluster.must_not_end and ended:
             return "validity: an epoch ended, and no honest member had asked for it"
         lies = (*summaries[honest:], *self._cluster.lies)
@@ -134,9 +139,8 @@ class InvariantChecker:
         number = self._of_state.get(state)
         if number is None:
             summary = self._cluster.engines.known[state].summary
-            number = self._of_state[state] = self._summaries.setdefault(
-                summary, len(self._summaries)
-            )
+            number = self._summaries.setdefault(summary, len(self._summaries))
+            self._of_state[state] = number
         return number
 
 
@@ -153,17 +157,19 @@ class Search(Generic[Node]):
         self.violation = self.judge(cluster.start)
         self.trace: tuple[str, ...] = ()
 
-    def visit(self, node: Node, state: State, before: Node, how: Transition, wrong: str) -> bool:
+    def visit(
+        self, node: Node, state: State, before: Node, transition: Transition, violation: str
+    ) -> bool:
         """Record a transition. Returns True if it leads to a new state."""
         self.transitions += 1
-        fresh = node not in self.predecessors
-        if fresh:
-            self.predecessors[node] = (before, how)
-        if wrong or fresh:
-            self.violation = wrong or self.judge(state)
+        is_new = node not in self.predecessors
+        if is_new:
+            self.predecessors[node] = (before, transition)
+        if violation or is_new:
+            self.violation = violation or self.judge(state)
         if self.violation:
-            self.trace = (*self._path(before), *self._describe_steps(how))
-        return fresh
+            self.trace = (*self._path(before), *self._describe_steps(transition))
+        return is_new
 
     def full(self) -> bool:
         """True if the maximum number of states is reached."""
@@ -193,17 +199,17 @@ class Search(Generic[Node]):
             trace=self.trace,
         )
 
-    def _describe_steps(self, how: Transition) -> list[str]:
+    def _describe_steps(self, transition: Transition) -> list[str]:
         describe = self.cluster.engines.describe
-        return [describe(one) if isinstance(one, int) else one for one in how]
+        return [describe(step) if isinstance(step, int) else step for step in transition]
 
     def _path(self, node: Node) -> tuple[str, ...]:
         steps: list[str] = []
-        at: Node | None = node
-        while at is not None:
-            at, how = self.predecessors[at]
-            if at is not None:
-                steps += reversed(self._describe_steps(how))
+        current: Node | None = node
+        while current is not None:
+            current, transition = self.predecessors[current]
+            if current is not None:
+                steps += reversed(self._describe_steps(transition))
         return tuple(reversed(steps))
 
 
@@ -215,7 +221,8 @@ class VisibleSteps:
     because everything that was sent can still arrive later. This greatly reduces the search.
     """
 
-    shown: tuple[tuple[int, tuple[int, ...]], ...]
+    paths_to: tuple[tuple[int, tuple[int, ...]], ...]
+    """Each next state, with the inputs that lead to it."""
     broken: str = ""
     path: tuple[int, ...] = ()
 
@@ -226,57 +233,65 @@ class VisibleStepCache:
     def __init__(self, cluster: SearchCluster) -> None:
         self.cluster = cluster
         self._cache: dict[tuple[int, int], VisibleSteps] = {}
-        self._without_effect: dict[int, int] = {}
+        self._idle_inputs: dict[int, int] = {}
+        """For each state, a bit mask of the inputs that are known to change nothing."""
 
     def of(self, state: int, sent: int, *, honest: bool) -> VisibleSteps:
         """Return the possible next steps of an engine, given the messages that can reach it."""
-        key = (state, sent & ~self._without_effect.get(state, 0))
+        key = (state, self._candidates(state, sent))
         steps = self._cache.get(key)
         if steps is None:
             steps = self._cache[key] = self._visible_steps(state, sent, honest=honest)
         return steps
 
+    def _candidates(self, state: int, sent: int) -> int:
+        """The inputs among `sent` that may have an effect in this state, as a bit mask."""
+        return sent & ~self._idle_inputs.get(state, 0)
+
+    def _note_idle(self, state: int, number: int) -> None:
+        self._idle_inputs[state] = self._idle_inputs.get(state, 0) | (1 << number)
+
     def _visible_steps(self, first: int, sent: int, *, honest: bool) -> VisibleSteps:
         engines = self.cluster.engines
-        shown: dict[int, tuple[int, ...]] = {}
-        paths: dict[int, tuple[int, ...]] = {first: ()}
+        visible: dict[int, tuple[int, ...]] = {}
+        invisible: dict[int, tuple[int, ...]] = {first: ()}
         todo = [first]
-        for state in todo:
-            for number in bits(sent & ~self._without_effect.get(state, 0)):
+        for state in todo:  # the loop appends to `todo`
+            for number in bits(self._candidates(state, sent)):
                 effect = engines.step(state, number)
-                path = (*paths[state], number)
+                path = (*invisible[state], number)
                 if effect.broken and honest:
                     return VisibleSteps((), effect.broken, path)
                 if effect.state == state:
-                    self._without_effect[state] = self._without_effect.get(state, 0) | 1 << number
+                    self._note_idle(state, number)
                     continue
                 if self._is_visible(state, effect.state):
-                    shown.setdefault(effect.state, path)
-                elif effect.state not in paths:
-                    paths[effect.state] = path
+                    visible.setdefault(effect.state, path)
+                elif effect.state not in invisible:
+                    invisible[effect.state] = path
                     todo.append(effect.state)
-        return VisibleSteps(tuple(self._needed(shown, sent)))
+        return VisibleSteps(tuple(self._without_redundant(visible, sent)))
 
-    def _needed(
-        self, shown: dict[int, tuple[int, ...]], sent: int
+    def _without_redundant(
+        self, visible: dict[int, tuple[int, ...]], sent: int
     ) -> list[tuple[int, tuple[int, ...]]]:
         """Keep only the states from which the others can still be reached by invisible inputs."""
         engines = self.cluster.engines
-        later = set[int]()
-        for state, path in shown.items():
-            for number in bits(sent & ~self._without_effect.get(state, 0)):
+        redundant = set[int]()
+        for state, path in visible.items():
+            for number in bits(self._candidates(state, sent)):
                 after = engines.step(state, number).state
                 if after == state:
-                    self._without_effect[state] = self._without_effect.get(state, 0) | 1 << number
-                elif len(shown.get(after, ())) > len(path) and not self._is_visible(state, after):
-                    later.add(after)
-        return [(state, path) for state, path in shown.items() if state not in later]
+                    self._note_idle(state, number)
+                elif len(visible.get(after, ())) > len(path) and not self._is_visible(state, after):
+                    redundant.add(after)
+        return [(state, path) for state, path in visible.items() if state not in redundant]
 
     def _is_visible(self, state: int, after: int) -> bool:
         """True if other members can notice a difference between two states."""
-        known = self.cluster.engines.known[state]
-        then = self.cluster.engines.known[after]
-        return then.sent != known.sent or then.summary != known.summary
+        old = self.cluster.engines.known[state]
+        new = self.cluster.engines.known[after]
+        return new.sent != old.sent or new.summary != old.summary
 
 
 def search_all_orders(
@@ -292,8 +307,8 @@ def search_all_orders(
         for state in frontier:
             if search.broken() or search.full() or stop():
                 return search.explored(exhausted=False)
-            for new, path, wrong in _visible_steps(cache, state):
-                if search.visit(new, new, state, path, wrong):
+            for new, path, violation in _visible_steps(cache, state):
+                if search.visit(new, new, state, path, violation):
                     following.append(new)
                 if search.broken():
                     break
@@ -318,15 +333,15 @@ def _visible_steps(
     """All next states, with the inputs that lead there and the broken guarantee, if any."""
     cluster = cache.cluster
     sent = cluster.anytime
-    for one in state:
-        sent |= cluster.engines.known[one].sent
-    for at, one in enumerate(state):
-        here = sent & cluster.engines.inputs_for[cluster.members[at]]
-        steps = cache.of(one, here, honest=at < cluster.honest)
+    for engine_state in state:
+        sent |= cluster.engines.known[engine_state].sent
+    for position, engine_state in enumerate(state):
+        inputs = sent & cluster.engines.inputs_for[cluster.members[position]]
+        steps = cache.of(engine_state, inputs, honest=position < cluster.honest)
         if steps.broken:
             yield state, steps.path, steps.broken
-        for after, path in steps.shown:
-            yield (*state[:at], after, *state[at + 1 :]), path, ""
+        for after, path in steps.paths_to:
+            yield with_engine(state, position, after), path, ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -335,7 +350,7 @@ class Run:
 
     state: State
     queue: tuple[int, ...]
-    at: int
+    script_position: int
     delays: int
 
 
@@ -351,8 +366,8 @@ def search_delay_bounded(
             return search.explored(exhausted=False)
         run, depth = stack.pop()
         search.depth = max(search.depth, depth)
-        for new, how, wrong in _successors(cluster, run, bound.delays_max):
-            if search.visit(new, new.state, run, how, wrong):
+        for new, transition, violation in _successors(cluster, run, bound.delays_max):
+            if search.visit(new, new.state, run, transition, violation):
                 stack.append((new, depth + 1))
             if search.broken():
                 break
@@ -364,28 +379,30 @@ def _successors(
 ) -> Iterator[tuple[Run, Transition, str]]:
     """All possible next states of a run."""
     if not run.queue:
-        if run.at < len(cluster.script):
-            yield Run(run.state, cluster.script[run.at], run.at + 1, run.delays), ("and then",), ""
+        if run.script_position < len(cluster.script):
+            inputs = cluster.script[run.script_position]
+            yield Run(run.state, inputs, run.script_position + 1, run.delays), ("and then",), ""
         return
+
     head, *rest = run.queue
-    state, sent, wrong = deliver_input(cluster, run.state, head)
-    yield Run(state, (*rest, *sent), run.at, run.delays), (head,), wrong
+    state, sent, violation = deliver_input(cluster, run.state, head)
+    yield Run(state, (*rest, *sent), run.script_position, run.delays), (head,), violation
     if run.delays >= delays_max:
         return
+
+    delays = run.delays + 1
     description = cluster.engines.describe(head)
-    yield Run(run.state, tuple(rest), run.at, run.delays + 1), (f"lost: {description}",), ""
+    lost = Run(run.state, tuple(rest), run.script_position, delays)
+    yield lost, (f"lost: {description}",), ""
     if rest:
-        yield (
-            Run(run.state, (*rest, head), run.at, run.delays + 1),
-            (f"overtaken: {description}",),
-            "",
-        )
+        overtaken = Run(run.state, (*rest, head), run.script_position, delays)
+        yield overtaken, (f"overtaken: {description}",), ""
     target = cluster.engines.targets[head]
     if cluster.engines.restartable and target in cluster.members[: cluster.honest]:
         crash = cluster.engines.cause(target, Restart())
-        state, sent, wrong = deliver_input(cluster, run.state, crash)
+        state, sent, violation = deliver_input(cluster, run.state, crash)
         if state != run.state:
-            yield Run(state, (*run.queue, *sent), run.at, run.delays + 1), (crash,), wrong
+            yield Run(state, (*run.queue, *sent), run.script_position, delays), (crash,), violation
 
 
 def deliver_input(
@@ -393,12 +410,13 @@ def deliver_input(
 ) -> tuple[State, list[int], str]:
     """Deliver an input to its member. If the member is a liar with two engines, both receive it."""
     after = list(state)
-    wrong = ""
+    violation = ""
     sent: list[int] = []
-    for at, member in enumerate(cluster.members):
+    for position, member in enumerate(cluster.members):
         if member == cluster.engines.targets[number]:
-            effect = cluster.engines.step(state[at], number)
-            after[at] = effect.state
+            effect = cluster.engines.step(state[position], number)
+            after[position] = effect.state
             sent += effect.sent
-            wrong = wrong or (effect.broken if at < cluster.honest else "")
-    return tuple(after), sent, wrong
+            if position < cluster.honest and not violation:
+                violation = effect.broken
+    return tuple(after), sent, violation

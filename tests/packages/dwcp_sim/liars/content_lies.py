@@ -51,13 +51,6 @@ class Equivocate(Liar):
                 return self.split(out.message, NewView(election, self._variant(first)))
         return [out]
 
-    def split(self, first: PeerMessage, second: PeerMessage) -> list[Outbound]:
-        """Send one message to half of the members, and the other message to the rest."""
-        half = len(self.others) // 2
-        return [Outbound(m, first) for m in self.others[half:]] + [
-            Outbound(m, second) for m in self.others[:half]
-        ]
-
 
 class Lie(Equivocate):
     """Sends different proposals, votes for all of them, and gives clients wrong answers."""
@@ -170,31 +163,36 @@ class Forge(Liar):
         match message:
             case Prepare(header, _, _) | Commit(header, _, _):
                 names = [*self.others, *range(self.n, 2 * self.n)]
-                forged: list[PeerMessage] = [self.vote(type(message), header, m) for m in names]
+                forged: list[PeerMessage] = [
+                    self.vote(type(message), header, member) for member in names
+                ]
                 forged += self._false_accusations(header)
-                return [out, *(Outbound(EVERYONE, f) for f in forged)]
+                return [out, *(Outbound(EVERYONE, forgery) for forgery in forged)]
             case ViewChange() if message.log:
                 top = message.log[-1]
-                prepared = Certificate("prepare", top, b"", self._votes())
+                prepared = Certificate("prepare", top, b"", self._forged_votes())
                 forged_change = msgspec.structs.replace(message, prepared=prepared, branch=())
                 return [Outbound(out.to, self.signed_again(forged_change))]
             case CheckpointVote(header, state, _, _):
                 names = [*self.others, *range(self.n, 2 * self.n)]
-                shown = [msgspec.structs.replace(message, member=m, state=state) for m in names]
-                return [out, *(Outbound(EVERYONE, self.signed_again(s)) for s in shown)]
+                votes = [
+                    msgspec.structs.replace(message, member=member, state=state) for member in names
+                ]
+                return [out, *(Outbound(EVERYONE, self.signed_again(vote)) for vote in votes)]
         return [out]
 
-    def _votes(self) -> tuple[VoteSig, ...]:
+    def _forged_votes(self) -> tuple[VoteSig, ...]:
+        """A vote of each member, with random bytes as the signature."""
         return tuple(VoteSig(m, self.random_bytes(64)) for m in range(self.n))
 
     def _false_accusations(self, header: EntryHeader) -> list[PeerMessage]:
-        other = msgspec.structs.replace(
+        rival = msgspec.structs.replace(
             header, batch=self.random_bytes(32), sig=self.random_bytes(64)
         )
-        whom = self.random.choice(self.others)
+        victim = self.random.choice(self.others)
         sig = self.random_bytes(64)
-        double = DoubleVote("prepare", whom, header, b"", sig, other, b"", sig)
-        return [Equivocation(header, other), double]
+        double_vote = DoubleVote("prepare", victim, header, b"", sig, rival, b"", sig)
+        return [Equivocation(header, rival), double_vote]
 
 
 class UnelectedPrimary(Liar):
@@ -247,9 +245,8 @@ class ForgedEnvelopes(Rewriter):
     def _forged(self, envelope: Envelope) -> Envelope:
         session, sequence, acked, operations, *rest = msgspec.msgpack.decode(envelope.body)
         body = msgspec.msgpack.encode((session, sequence, acked, operations + operations, *rest))
-        return Envelope(
-            envelope.client, body, self.random.choice((envelope.sig, self.random_bytes(64)))
-        )
+        sig = self.random.choice((envelope.sig, self.random_bytes(64)))
+        return Envelope(envelope.client, body, sig)
 
 
 class Repeat(Rewriter):
@@ -297,7 +294,9 @@ class HiddenPrepared(Liar):
             elections=change.elections,
         )
         hidden = self.signed_again(shorter)
-        return [Outbound(m, self.random.choice((change, hidden, hidden))) for m in self.others]
+        return [
+            Outbound(member, self.random.choice((change, hidden, hidden))) for member in self.others
+        ]
 
 
 class BadNewView(Liar):
@@ -319,40 +318,42 @@ class BadNewView(Liar):
             return [out]
         election = out.message.election
         first = out.message.first
-        lie = self.random.randrange(4)
-        if lie == 0:
+        lie = self.random.choice(("wrong start", "no quorum", "two elections", "two elections"))
+        if lie == "wrong start":
             prev = self.random_bytes(32)
             wrong = self.entry(first.header, decode_batch(first.body), first.header.index, prev)
             return [Outbound(out.to, NewView(election, wrong))]
-        if lie == 1:
+        if lie == "no quorum":
             few = ViewCertificate(election.epoch, election.view, election.changes[:-1])
             return [Outbound(out.to, NewView(few, first))]
-        half = len(self.others) // 2
-        chosen = self._other(election)
+        chosen = self._rival_election(election)
         if not any(change.log or change.checkpoint for change in chosen.changes):
             first = self.entry(first.header, decode_batch(first.body), 1, self.genesis.start_hash)
-        other = NewView(chosen, first)
-        return [Outbound(m, out.message) for m in self.others[half:]] + [
-            Outbound(m, other) for m in self.others[:half]
-        ]
+        return self.split(out.message, NewView(chosen, first))
 
-    def _other(self, election: ViewCertificate) -> ViewCertificate:
+    def _rival_election(self, election: ViewCertificate) -> ViewCertificate:
         """Choose other VIEW-CHANGEs, including an empty one of this member."""
-        mine = next((c for c in election.changes if c.member == self.me), election.changes[0])
+        by_member = {change.member: change for change in election.changes}
+        mine = by_member.get(self.me, election.changes[0])
         empty = msgspec.structs.replace(mine, log=(), prepared=None, branch=(), elections=())
-        known = {c.member: c for c in election.changes}
-        known.update({m: c for (view, m), c in self._changes.items() if view == election.view})
-        # forged statements of all members, which only the check of signatures exposes
+        for (view, member), change in self._changes.items():
+            if view == election.view:
+                by_member[member] = change
+
+        # Forge empty statements of all members. Only their signatures give them away.
         if self.random.random() < 0.5:
             bare = {"log": (), "prepared": None, "branch": (), "elections": (), "checkpoint": None}
-            members = sorted(known)[: len(election.changes)]
-            changes = [msgspec.structs.replace(known[m], **bare) for m in members]
+            members = sorted(by_member)[: len(election.changes)]
+            changes = [msgspec.structs.replace(by_member[member], **bare) for member in members]
             return ViewCertificate(election.epoch, election.view, tuple(changes))
+
         changed = self.signed_again(empty)
         if isinstance(changed, ViewChange) and mine.member == self.me:
-            known[self.me] = changed
-        members = sorted(self.random.sample(sorted(known), len(election.changes)))
-        return ViewCertificate(election.epoch, election.view, tuple(known[m] for m in members))
+            by_member[self.me] = changed
+        members = sorted(self.random.sample(sorted(by_member), len(election.changes)))
+        return ViewCertificate(
+            election.epoch, election.view, tuple(by_member[member] for member in members)
+        )
 
 
 class LyingCatchUp(Liar):
@@ -364,18 +365,18 @@ class LyingCatchUp(Liar):
         if not isinstance(answer, Entries):
             return [out]
         entries = list(answer.entries)
-        at = self.random.randrange(len(entries))
-        body = decode_batch(entries[at].body)
+        index = self.random.randrange(len(entries))
+        body = decode_batch(entries[index].body)
         later = msgspec.structs.replace(body, stamp_ms=body.stamp_ms + 1)
-        header = entries[at].header
+        header = entries[index].header
         if self.random.random() < 0.3:
-            entries[at] = Entry(header, msgspec.msgpack.encode(later))
+            entries[index] = Entry(header, msgspec.msgpack.encode(later))
             lie = msgspec.structs.replace(answer, entries=tuple(entries))
         else:
             wrong = self.entry(header, later, header.index, header.prev)
             votes = tuple(VoteSig(m, self.random_bytes(64)) for m in range(self.n))
             proof = Certificate("commit", wrong.header, b"", votes)
-            shown = (*entries[:at], wrong)
+            shown = (*entries[:index], wrong)
             lie = msgspec.structs.replace(answer, entries=shown, links=(), certificate=proof)
         return [Outbound(out.to, lie)]
 
@@ -390,27 +391,28 @@ class InventedEntries(Liar):
         super().__init__(context)
         self._bodies: dict[bytes, bytes] = {}
         self._stamp_ms = 0
-        self._real: list[Envelope] = []
-        self._seen: dict[int, EntryHeader] = {}
+        self._real_requests: list[Envelope] = []
+        self._proposed: dict[int, EntryHeader] = {}
 
     def alter(self, out: Outbound) -> list[Outbound]:
         """Add invented entries where this member's signature is valid."""
         match out.message:
             case PrePrepare(entry):
-                self._seen[entry.header.index] = entry.header
+                self._proposed[entry.header.index] = entry.header
                 batch = decode_batch(entry.body)
                 self._stamp_ms = max(self._stamp_ms, batch.stamp_ms)
-                self._real += batch.envelopes
+                self._real_requests += batch.envelopes
             case ViewChange():
-                return [
-                    Outbound(out.to, self.signed_again(self._with_invented_entries(out.message)))
-                ]
+                lie = self._with_invented_entries(out.message)
+                return [Outbound(out.to, self.signed_again(lie))]
         return [out]
 
     def accepts_message(self, sender: int, message: PeerMessage) -> bool:
         """Provide the bodies of invented entries."""
         if isinstance(message, FetchBodies):
-            bodies = tuple(self._bodies[b] for b in message.batches if b in self._bodies)
+            bodies = tuple(
+                self._bodies[digest] for digest in message.batches if digest in self._bodies
+            )
             if bodies:
                 self.send_to(sender, Bodies(bodies))
         return True
@@ -418,31 +420,36 @@ class InventedEntries(Liar):
     def invented_requests(self) -> tuple[Envelope, ...]:
         """The requests in an invented entry: none, a forged one, or an old one."""
         forged = Envelope(self.genesis.clients[0].key, self.random_bytes(40), self.random_bytes(64))
-        return self.random.choice(((), (forged,), tuple(self._real[-1:])))
+        return self.random.choice(((), (forged,), tuple(self._real_requests[-1:])))
 
     def _with_invented_entries(self, change: ViewChange) -> ViewChange:
         if change.checkpoint is not None and self.random.random() < 0.5:
             # hide the checkpoint and show another log below it
-            below = tuple(self._seen[i] for i in sorted(self._seen) if self._seen[i].term == 1)
+            below = tuple(
+                header for _, header in sorted(self._proposed.items()) if header.term == 1
+            )
             change = msgspec.structs.replace(change, checkpoint=None, log=below, elections=())
-        places = [at for at in range(len(change.log) + 1) if self._may_follow(change, at)]
-        if not places:
+
+        forks = [fork for fork in range(len(change.log) + 1) if self._may_follow(change, fork)]
+        if not forks:
             return change
-        at = self.random.choice((places[0], places[-1], places[-1], self.random.choice(places)))
-        log = list(change.log[:at])
-        hidden = len(change.log) - at if self.random.random() < 0.5 else 0
+        fork = self.random.choice((forks[0], forks[-1], forks[-1], self.random.choice(forks)))
+        log = list(change.log[:fork])
+        hidden = len(change.log) - fork if self.random.random() < 0.5 else 0
         for _ in range(hidden + self.random.choice(self.LENGTHS)):
-            log.append(self._next(log[-1] if log else None))
-        kept = change.prepared is not None and change.prepared.header.index <= at
-        prepared = change.prepared if kept and not change.branch else None
+            log.append(self._invent_header(log[-1] if log else None))
+
+        is_below_fork = change.prepared is not None and change.prepared.header.index <= fork
+        prepared = change.prepared if is_below_fork and not change.branch else None
         return msgspec.structs.replace(change, log=tuple(log), prepared=prepared, branch=())
 
-    def _may_follow(self, change: ViewChange, at: int) -> bool:
-        if at == 0:
+    def _may_follow(self, change: ViewChange, fork: int) -> bool:
+        """True if this member can sign an entry that follows the first `fork` headers."""
+        if fork == 0:
             return change.checkpoint is None and self.leads(1) and change.view > 1
-        return self.leads(change.log[at - 1].term)
+        return self.leads(change.log[fork - 1].term)
 
-    def _next(self, below: EntryHeader | None) -> EntryHeader:
+    def _invent_header(self, below: EntryHeader | None) -> EntryHeader:
         batch = Batch(self._stamp_ms + self.random.choice(self.AHEAD_MS), self.invented_requests())
         like = EntryHeader(0, 1, 1, bytes(32), self.genesis.start_hash, bytes(64))
         if below is None:

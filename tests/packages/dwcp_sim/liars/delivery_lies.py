@@ -9,7 +9,7 @@ import msgspec
 from dwcp.wire.chain import EntryHeader
 from dwcp.wire.envelope import Envelope
 from dwcp.wire.sites import SitesOrder
-from dwcp_replica.consensus.effects import EVERYONE, Outbound
+from dwcp_replica.consensus.effects import Outbound
 from dwcp_runtime.wire.log import Entry, batch_digest
 from dwcp_runtime.wire.peer import (
     Append,
@@ -47,8 +47,9 @@ class Delay(Liar):
     def delay_ms(self, message: PeerMessage) -> int:
         """Delay important messages by almost the request timeout."""
         waited_for = PrePrepare | NewView | Prepare | Commit | ViewChange | Append | Vote
-        waits = isinstance(message, waited_for)
-        return self.timeout_ms - self.random.randint(20, 80) if waits else 0
+        if not isinstance(message, waited_for):
+            return 0
+        return self.timeout_ms - self.random.randint(20, 80)
 
 
 class Selective(Liar):
@@ -64,8 +65,9 @@ class Selective(Liar):
         """Drop the messages to all other members."""
         sent: list[Outbound] = []
         for out in outbound:
-            to = self.others if out.to == EVERYONE else [out.to]
-            sent += [Outbound(m, out.message) for m in to if m in self._heard_by]
+            sent += [
+                Outbound(to, out.message) for to in self.receivers(out) if to in self._heard_by
+            ]
         return sent
 
     def on_timer(self) -> None:
@@ -104,6 +106,7 @@ class StaleView(Liar):
 class Replay(Liar):
     """Repeats random old messages of others."""
 
+    SAMPLES_MAX = 200
     timer_every_ms = 60
 
     def __init__(self, context: Context) -> None:
@@ -112,10 +115,10 @@ class Replay(Liar):
 
     def accepts_message(self, _sender: int, message: PeerMessage) -> bool:
         """Remember a sample of all messages."""
-        if len(self._heard) < 200:
+        if len(self._heard) < self.SAMPLES_MAX:
             self._heard.append(message)
         else:
-            self._heard[self.random.randrange(200)] = message
+            self._heard[self.random.randrange(self.SAMPLES_MAX)] = message
         return True
 
     def on_timer(self) -> None:
@@ -131,19 +134,19 @@ class Flood(Liar):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._header: PrePrepare | None = None
+        self._proposal: PrePrepare | None = None
 
     def accepts_message(self, _sender: int, message: PeerMessage) -> bool:
         """Remember a real proposal."""
         if isinstance(message, PrePrepare):
-            self._header = message
+            self._proposal = message
         return True
 
     def on_timer(self) -> None:
         """Send one such message to all members."""
-        if self._header is None:
+        if self._proposal is None:
             return
-        entry = self._header.entry
+        entry = self._proposal.entry
         far = msgspec.structs.replace(
             entry.header,
             index=entry.header.index + self.random.randint(1, 10**6),
@@ -268,7 +271,7 @@ class Divide(Liar):
         if not isinstance(status, Status):
             return [out]
         altered = []
-        for member in self.others if out.to == EVERYONE else [out.to]:
+        for member in self.receivers(out):
             suspect = self.record.primary(status.view) if member in self._victims else None
             lie = msgspec.structs.replace(status, suspect=suspect, is_echo=False)
             altered.append(Outbound(member, lie))
@@ -312,11 +315,11 @@ class Mutate(Liar):
                 message = PrePrepare(msgspec.structs.replace(entry, header=header))
             elif isinstance(message, Append) and message.entries:
                 message = msgspec.structs.replace(message, entries=self._signed(message.entries))
-        whom = out.to if self.random.random() < 0.5 else self.random.choice(self.others)
-        return [out, Outbound(whom, message)]
+        receiver = out.to if self.random.random() < 0.5 else self.random.choice(self.others)
+        return [out, Outbound(receiver, message)]
 
     def _signed(self, entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
-        return tuple(Entry(self.signed_header(e.header), e.body) for e in entries)
+        return tuple(Entry(self.signed_header(entry.header), entry.body) for entry in entries)
 
 
 class Twin(Liar):
@@ -328,27 +331,26 @@ class Twin(Liar):
         super().__init__(context)
         self._side = side
         self._turn = 0
-        self._mine = self._choose()
+        self._half = self._choose()
 
     def send(self, outbound: list[Outbound]) -> list[Outbound]:
         """Send messages only to this twin's half."""
         sent: list[Outbound] = []
         for out in outbound:
-            to = self.others if out.to == EVERYONE else [out.to]
-            sent += [Outbound(m, out.message) for m in to if m in self._mine]
+            sent += [Outbound(to, out.message) for to in self.receivers(out) if to in self._half]
         return sent
 
     def accepts_message(self, sender: int, _message: PeerMessage) -> bool:
         """Receive messages only from this twin's half."""
-        return sender in self._mine
+        return sender in self._half
 
     def on_timer(self) -> None:
         """Choose other halves. The two twins never talk to the same member."""
         self._turn += 1
-        self._mine = self._choose()
+        self._half = self._choose()
 
     def _choose(self) -> set[int]:
-        at = self._turn % len(self.others)
-        turned = self.others[at:] + self.others[:at]
-        half = len(turned) // 2
-        return set(turned[half:] if self._side else turned[:half])
+        shift = self._turn % len(self.others)
+        rotated = self.others[shift:] + self.others[:shift]
+        half = len(rotated) // 2
+        return set(rotated[half:] if self._side else rotated[:half])

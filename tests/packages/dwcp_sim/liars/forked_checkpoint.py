@@ -28,7 +28,7 @@ class ForkedCheckpoint(Liar):
         self._real: dict[int, Entry] = {}
         self._forked: list[Entry] = []
         self._checkpoint: Certificate | None = None
-        self._shown = False
+        self._has_sent_checkpoint = False
 
     def attach_engine(self, replica: Replica) -> None:
         """Get access to the engine's state."""
@@ -50,24 +50,28 @@ class ForkedCheckpoint(Liar):
             return True
         index = self._checkpoint.header.index
         self.send_to(sender, StableCheckpoint(self._checkpoint, self._real[index].body))
-        self._shown = True
+        self._has_sent_checkpoint = True
         return False
 
     def on_timer(self) -> None:
         """Repeat the current step, because messages may be lost."""
-        held = {i: c for i, c in self._engine._core.checkpoints.by_index.items() if i in self._real}
-        if self._checkpoint is None and held and self.record.epoch == 0:
-            self._checkpoint = held[min(held)]
-        if self._shown and self._checkpoint is not None:
+        checkpoints = self._engine._core.checkpoints.by_index
+        usable = [index for index in checkpoints if index in self._real]
+        if self._checkpoint is None and usable and self.record.epoch == 0:
+            self._checkpoint = checkpoints[min(usable)]
+        if self._has_sent_checkpoint and self._checkpoint is not None:
             below = self._checkpoint.header
-            above = [self._real[i] for i in sorted(self._real) if i > below.index]
+            above = [self._real[index] for index in sorted(self._real) if index > below.index]
             self._send(below.index, below.hash(), above)
             return
         self._fork()
         self._send(0, self.genesis.start_hash, self._forked)
         if self._checkpoint is not None and len(self._forked) > self._checkpoint.header.index:
             last = len(self._real)
-            ahead = Status(0, 1, True, last, last, last + 8, 0, False)  # noqa: FBT003
+            # Claim to be ahead, so that the victim asks for the missing entries.
+            ahead = Status(
+                epoch=0, view=1, active=True, last=last, prepared=last, final=last + 8, stable=0
+            )
             self.send_to(self._victim, ahead)
 
     def _fork(self) -> None:
@@ -80,5 +84,5 @@ class ForkedCheckpoint(Liar):
 
     def _send(self, index: int, below: bytes, entries: list[Entry]) -> None:
         if entries and self.record.epoch == 0:
-            shown = tuple(entries[:8])
-            self.send_to(self._victim, Append(0, 1, index, min(index, 1), below, shown))
+            prev_term = 1 if index else 0
+            self.send_to(self._victim, Append(0, 1, index, prev_term, below, tuple(entries[:8])))

@@ -163,15 +163,21 @@ class Withhold(GoalLiar):
         core = self._replica._core
         if not self.is_leader or not isinstance(message, PrePrepare | Commit | Append):
             return [out]
-        fed = [member for member in range(core.n) if member != core.me][: core.q - 1]
-        if not isinstance(message, Append):
-            return [Outbound(to, message) for to in (fed[:1] if type(message) is Commit else fed)]
-        if out.to == fed[0]:
+        backups = [member for member in range(core.n) if member != core.me]
+        voters = backups[: core.q - 1]
+        informed = voters[0]
+        if isinstance(message, PrePrepare):
+            return [Outbound(voter, message) for voter in voters]
+        if isinstance(message, Commit):
+            return [Outbound(informed, message)]
+        if out.to == informed:
             return [out]
-        shown = tuple(one for one in message.certificates if one.kind == "prepare")
-        entries = message.entries if out.to in fed else ()
-        less = msgspec.structs.replace(message, entries=entries, certificates=shown)
-        return [Outbound(out.to, less)]
+        prepared = tuple(
+            certificate for certificate in message.certificates if certificate.kind == "prepare"
+        )
+        entries = message.entries if out.to in voters else ()
+        reduced = msgspec.structs.replace(message, entries=entries, certificates=prepared)
+        return [Outbound(out.to, reduced)]
 
 
 class Frame(GoalLiar):
@@ -186,7 +192,9 @@ class Frame(GoalLiar):
         leader = self._replica.followed
         older = self.own_request()
         newer = self.own_request()
-        for member in self.others if leader is not None else ():
+        if leader is None:
+            return
+        for member in self.others:
             self.send_to(member, Forward((newer if member == leader else older,)))
 
 

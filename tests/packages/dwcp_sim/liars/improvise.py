@@ -72,7 +72,7 @@ class Improvise(Liar):
         super().__init__(context)
         self._samples: dict[type[PeerMessage], list[PeerMessage]] = {}
         self._hashes = [context.genesis.start_hash]
-        self._long = 2
+        self._long_bursts_left = 2
         """The number of long sequences that are still allowed. They take the most time."""
         self._withheld: tuple[type[PeerMessage], int] | None = None
         """Messages of this kind are not sent to this member."""
@@ -85,10 +85,12 @@ class Improvise(Liar):
     def alter(self, out: Outbound) -> list[Outbound]:
         """Send the engine's messages, except the withheld kind, and remember them."""
         self._remember(out.message)
-        if self._withheld is None or type(out.message) is not self._withheld[0]:
+        if self._withheld is None:
             return [out]
-        to = self.others if out.to == EVERYONE else [out.to]
-        return [Outbound(member, out.message) for member in to if member != self._withheld[1]]
+        kind, victim = self._withheld
+        if type(out.message) is not kind:
+            return [out]
+        return [Outbound(member, out.message) for member in self.receivers(out) if member != victim]
 
     def accepts_message(self, sender: int, message: PeerMessage) -> bool:
         """Remember the messages of others, and answer some requests with old messages."""
@@ -108,8 +110,8 @@ class Improvise(Liar):
         if self.random.random() < 0.2:
             self._withheld = (kind, self._random_member())
         length = self.random.choice(LENGTHS)
-        if self._long and self.random.random() < 0.03:
-            self._long -= 1
+        if self._long_bursts_left and self.random.random() < 0.03:
+            self._long_bursts_left -= 1
             length = LONG
         to = EVERYONE if length < LONG and self.random.random() < 0.4 else self._random_member()
         for message in self._burst(self._samples[kind], length):
@@ -130,15 +132,16 @@ class Improvise(Liar):
     def _burst(self, samples: list[PeerMessage], length: int) -> list[PeerMessage]:
         """Create a sequence: repeated, randomly changed, or with increasing numbers."""
         first = self.random.choice(samples)
-        match self.random.randrange(5):
-            case 0:
+        match self.random.choice(("replay", "mutate", "repeat", "count up", "invent")):
+            case "replay":
                 return [self.random.choice(samples) for _ in range(length)]
-            case 4:
-                return self._invented(type(first), min(length, 12))
-            case 1:
+            case "mutate":
                 return [self._signed(mutated(first, self.random)) for _ in range(length)]
-            case 2:
+            case "repeat":
                 return [self._signed(first)] * min(length, 12)
+            case "invent":
+                return self._invented(type(first), min(length, 12))
+
         names = [name for name in NUMBERS if isinstance(getattr(first, name, None), int)]
         if not names:
             return [self._signed(mutated(first, self.random))]
@@ -160,20 +163,20 @@ class Improvise(Liar):
     def _signed(self, message: PeerMessage) -> PeerMessage:
         """Put this member's number and signature on a message, if it has such fields."""
         if self.random.random() < 0.8:
-            message = self._renewed(message)
+            message = self._in_current_epoch(message)
         if hasattr(message, "member") and self.number is not None:
             message = msgspec.structs.replace(message, member=self.number)
         match message:
             case PrePrepare(entry):
-                return PrePrepare(self._entry(entry))
+                return PrePrepare(self._signed_entry(entry))
             case NewView(election, first):
-                return NewView(election, self._entry(first))
+                return NewView(election, self._signed_entry(first))
             case Append() if message.entries:
-                entries = tuple(map(self._entry, message.entries))
+                entries = tuple(map(self._signed_entry, message.entries))
                 return msgspec.structs.replace(message, entries=entries)
         return self.signed_again(message)
 
-    def _renewed(self, message: Any) -> Any:
+    def _in_current_epoch(self, message: Any) -> Any:
         """Change a message so that it belongs to the current epoch."""
         epoch = self.record.epoch
         if isinstance(getattr(message, "epoch", None), int):
@@ -181,11 +184,12 @@ class Improvise(Liar):
         header = getattr(message, "header", None)
         if isinstance(header, EntryHeader) and header.epoch != epoch:
             header = msgspec.structs.replace(header, epoch=epoch)
-            header = self.signed_header(header) if self.leads(header.term) else header
+            if self.leads(header.term):
+                header = self.signed_header(header)
             message = msgspec.structs.replace(message, header=header)
         return message
 
-    def _entry(self, entry: Entry) -> Entry:
+    def _signed_entry(self, entry: Entry) -> Entry:
         """Sign an entry again if this member leads its term."""
         header = entry.header
         return Entry(self.signed_header(header), entry.body) if self.leads(header.term) else entry

@@ -34,7 +34,9 @@ def _change(value: object, random: Random) -> object:
         case tuple():
             return _rearranged(value, random)
         case msgspec.Struct():
-            names = [n for n in value.__struct_fields__ if getattr(value, n) is not None]
+            names = [
+                field for field in value.__struct_fields__ if getattr(value, field) is not None
+            ]
             name = random.choice(names)
             return msgspec.structs.replace(value, **{name: _change(getattr(value, name), random)})
     return value
@@ -43,23 +45,25 @@ def _change(value: object, random: Random) -> object:
 def _flipped(value: bytes, random: Random) -> bytes:
     if not value:
         return value
-    at = random.randrange(len(value))
-    return value[:at] + bytes((value[at] ^ (1 << random.randrange(8)),)) + value[at + 1 :]
+    flipped = bytearray(value)
+    index = random.randrange(len(value))
+    flipped[index] ^= 1 << random.randrange(8)
+    return bytes(flipped)
 
 
 def _rearranged(value: tuple[object, ...], random: Random) -> tuple[object, ...]:
     if not value:
         return value
-    at = random.randrange(len(value))
-    match random.randrange(4):
-        case 0:
-            return value[:at] + value[at + 1 :]
-        case 1:
-            return value[: at + 1] + value[at:]
-        case 2:
+    index = random.randrange(len(value))
+    match random.choice(("drop", "repeat", "reverse", "change")):
+        case "drop":
+            return value[:index] + value[index + 1 :]
+        case "repeat":
+            return value[: index + 1] + value[index:]
+        case "reverse":
             return value[::-1]
         case _:
-            return (*value[:at], _change(value[at], random), *value[at + 1 :])
+            return (*value[:index], _change(value[index], random), *value[index + 1 :])
 
 
 def invented(shape: Any, random: Random, known: Sequence[bytes] = ()) -> Any:
@@ -79,7 +83,10 @@ def _drawn(info: Any, random: Random, known: Sequence[bytes], depth: int) -> obj
     """Create the value as plain lists and numbers, for `msgspec.convert`."""
     match info:
         case msgspec.inspect.StructType(array_like=False):
-            named = {f.encode_name: _drawn(f.type, random, known, depth + 1) for f in info.fields}
+            named = {
+                field.encode_name: _drawn(field.type, random, known, depth + 1)
+                for field in info.fields
+            }
             return named if info.tag is None else {str(info.tag_field): info.tag, **named}
         case msgspec.inspect.StructType():
             tag = [] if info.tag is None else [info.tag]
@@ -89,9 +96,9 @@ def _drawn(info: Any, random: Random, known: Sequence[bytes], depth: int) -> obj
         case msgspec.inspect.LiteralType(values):
             return random.choice(values)
         case msgspec.inspect.VarTupleType() | msgspec.inspect.ListType():
-            least = info.min_length or 0
-            more = 0 if depth > DEPTH_MAX else random.choice((0, 1, 1, 2))
-            count = least + more
+            count_min = info.min_length or 0
+            extra = 0 if depth > DEPTH_MAX else random.choice((0, 1, 1, 2))
+            count = count_min + extra
             return [_drawn(info.item_type, random, known, depth + 1) for _ in range(count)]
         case msgspec.inspect.BytesType():
             return _bytes(info.min_length or 0, info.max_length, random, known)
@@ -105,8 +112,10 @@ def _drawn(info: Any, random: Random, known: Sequence[bytes], depth: int) -> obj
     return None
 
 
-def _bytes(least: int, most: int | None, random: Random, known: Sequence[bytes]) -> bytes:
-    fitting = [one for one in known if least <= len(one) <= (most or 2**20)]
+def _bytes(
+    length_min: int, length_max: int | None, random: Random, known: Sequence[bytes]
+) -> bytes:
+    fitting = [value for value in known if length_min <= len(value) <= (length_max or 2**20)]
     if fitting and random.random() < 0.8:
         return random.choice(fitting)
-    return random.randbytes(least + (0 if most == least else random.randint(0, 4)))
+    return random.randbytes(length_min + (0 if length_max == length_min else random.randint(0, 4)))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import count
+
 import msgspec
 
 from dwcp.wire.chain import Certificate, EntryHeader, VoteSig
@@ -33,9 +35,10 @@ class EquivocatingLeader(Liar):
         half = len(self.others) // 2
         self._deceived = set(self.random.sample(self.others, self.random.randint(half, half + 1)))
         self._fork: dict[bytes, bytes] = {}
+        """The hash of the false entry, by the hash of the real one."""
         self._headers: dict[bytes, EntryHeader] = {}
         self._votes: dict[tuple[type[PeerMessage], bytes], dict[int, VoteSig]] = {}
-        self._from = self.random.randint(1, 6)
+        self._fork_index = self.random.randint(1, 6)
         """From this index on, the entries differ."""
 
     def alter(self, out: Outbound) -> list[Outbound]:
@@ -45,23 +48,28 @@ class EquivocatingLeader(Liar):
             return [out]
         entries = tuple(self._forked(entry) for entry in message.entries)
         prev = self._fork.get(message.prev_hash, message.prev_hash)
-        shown = tuple(c for c in message.certificates if c.header.hash() not in self._fork)
-        lie = msgspec.structs.replace(message, entries=entries, prev_hash=prev, certificates=shown)
+        certificates = tuple(
+            certificate
+            for certificate in message.certificates
+            if certificate.header.hash() not in self._fork
+        )
+        lie = msgspec.structs.replace(
+            message, entries=entries, prev_hash=prev, certificates=certificates
+        )
         return [Outbound(out.to, lie)]
 
     def _forked(self, entry: Entry) -> Entry:
         header = entry.header
         prev = self._fork.get(header.prev, header.prev)
-        mine = self.leads(header.term) and header.index >= self._from
-        if not mine:
+        if not self.leads(header.term) or header.index < self._fork_index:
             return entry
         batch = decode_batch(entry.body)
         later = msgspec.structs.replace(batch, stamp_ms=batch.stamp_ms + 1)
-        other = self.entry(header, later, header.index, prev)
-        hash_ = other.header.hash()
+        forked = self.entry(header, later, header.index, prev)
+        hash_ = forked.header.hash()
         self._fork[header.hash()] = hash_
-        self._headers[hash_] = other.header
-        return other
+        self._headers[hash_] = forked.header
+        return forked
 
     def accepts_message(self, _sender: int, message: PeerMessage) -> bool:
         """Collect the votes of the deceived members, and send them matching certificates."""
@@ -86,11 +94,11 @@ class EquivocatingLeader(Liar):
     def _certify(
         self, kind: type[Prepare | Commit], header: EntryHeader, votes: dict[int, VoteSig]
     ) -> None:
-        chosen = [votes[m] for m in sorted(votes)]
+        chosen = [votes[member] for member in sorted(votes)]
         if kind is Prepare:
             chosen = [vote for vote in chosen if vote.member != self.me]
         certificate = Certificate(VOTE_KINDS[kind], header, b"", tuple(chosen))
-        shown = Append(
+        append = Append(
             self.record.epoch,
             header.term,
             header.index,
@@ -100,7 +108,7 @@ class EquivocatingLeader(Liar):
             (certificate,),
         )
         for member in sorted(self._deceived):
-            self.send_to(member, shown)
+            self.send_to(member, append)
 
 
 class VotesForAll(Liar):
@@ -127,10 +135,10 @@ class VotesForAll(Liar):
         if last is None and request.checkpoint is not None:
             last = request.checkpoint.header
         if last is None:
-            bound = (0, self.record.start_index, self.record.start_hash)
+            log_end = (0, self.record.start_index, self.record.start_hash)
         else:
-            bound = (last.term, last.index, last.hash())
-        vote = Vote(self.record.epoch, request.term, *bound, self.me, bytes(64))
+            log_end = (last.term, last.index, last.hash())
+        vote = Vote(self.record.epoch, request.term, *log_end, self.me, bytes(64))
         signed = self.signed_again(vote)
         assert isinstance(signed, Vote), "a vote signed again is a vote"
         return signed
@@ -146,13 +154,13 @@ class LyingCandidate(VotesForAll):
         self._term = 1
         self._entries: dict[int, Entry] = {}
         self._votes: dict[tuple[int, bytes], dict[int, VoteSig]] = {}
-        self._shown: dict[int, list[Entry]] = {}
+        self._claimed_logs: dict[int, list[Entry]] = {}
 
     def enter(self, record: EpochRecord) -> None:
         """In a new epoch, terms start again."""
         super().enter(record)
         self._term = 1
-        self._shown.clear()
+        self._claimed_logs.clear()
 
     def accepts_message(self, sender: int, message: PeerMessage) -> bool:
         """Remember the real entries, and lead whenever enough members vote."""
@@ -162,8 +170,8 @@ class LyingCandidate(VotesForAll):
                 self._entries.update({entry.header.index: entry for entry in entries})
             case Status(_, view):
                 self._term = max(self._term, min(view, 2**30))
-            case Vote() if message.term in self._shown:
-                self._elected(message)
+            case Vote() if message.term in self._claimed_logs:
+                self._count_vote(message)
         return super().accepts_message(sender, message)
 
     def on_timer(self) -> None:
@@ -172,16 +180,15 @@ class LyingCandidate(VotesForAll):
         if term is None:
             return
         chain = self._chain()
-        chain = chain[: max(0, len(chain) - self.random.choice((0, 0, 1, 2, 5)))]
+        dropped = self.random.choice((0, 0, 1, 2, 5))
+        chain = chain[: max(0, len(chain) - dropped)]
         if chain and (self.random.random() < 0.5 or self.leads(chain[-1].header.term)):
-            # the signature is valid only if this member led the term
-            mine = self.leads(chain[-1].header.term)
-            like = msgspec.structs.replace(
-                chain[-1].header, term=chain[-1].header.term if mine else term - 1
-            )
-            stamp_ms = decode_batch(chain[-1].body).stamp_ms
-            chain.append(self._next(chain[-1].header, like, stamp_ms))
-        self._shown[term] = chain
+            last = chain[-1]
+            # The signature is valid only if this member led the term.
+            claimed_term = last.header.term if self.leads(last.header.term) else term - 1
+            like = msgspec.structs.replace(last.header, term=claimed_term)
+            chain.append(self._empty_entry(last.header, like, decode_batch(last.body).stamp_ms))
+        self._claimed_logs[term] = chain
         log = tuple(entry.header for entry in chain)
         self.broadcast(VoteRequest(self.record.epoch, term, False, None, log, ()))  # noqa: FBT003
 
@@ -189,42 +196,45 @@ class LyingCandidate(VotesForAll):
         """The known part of the real log, from its start."""
         chain: list[Entry] = []
         prev = self.record.start_hash
-        below = self.record.start_index
-        while (entry := self._entries.get(below + len(chain) + 1)) and entry.header.prev == prev:
+        for index in count(self.record.start_index + 1):
+            entry = self._entries.get(index)
+            if entry is None or entry.header.prev != prev:
+                break
             chain.append(entry)
             prev = entry.header.hash()
         return chain
 
-    def _next(self, below: EntryHeader, like: EntryHeader, stamp_ms: int) -> Entry:
+    def _empty_entry(self, below: EntryHeader, like: EntryHeader, stamp_ms: int) -> Entry:
         return self.entry(like, Batch(stamp_ms, ()), below.index + 1, below.hash())
 
-    def _elected(self, vote: Vote) -> None:
+    def _count_vote(self, vote: Vote) -> None:
         """With a quorum of votes, start the term, for some members from a shorter log."""
-        chain = self._shown[vote.term]
+        chain = self._claimed_logs[vote.term]
         if not chain or chain[-1].header.hash() != vote.last_hash:
             return
         votes = self._votes.setdefault((vote.term, vote.last_hash), {})
         votes[vote.member] = VoteSig(vote.member, vote.sig)
-        bound = (vote.last_term, vote.last_index, vote.last_hash)
-        mine = self.signed_again(Vote(self.record.epoch, vote.term, *bound, self.me, bytes(64)))
+        log_end = (vote.last_term, vote.last_index, vote.last_hash)
+        mine = self.signed_again(Vote(self.record.epoch, vote.term, *log_end, self.me, bytes(64)))
         assert isinstance(mine, Vote), "a vote signed again is a vote"
         votes[self.me] = VoteSig(self.me, mine.sig)
         if len(votes) >= quorum(self.n):
-            given = tuple(votes[m] for m in sorted(votes))
-            certificate = VoteCertificate(self.record.epoch, vote.term, *bound, given)
+            signatures = tuple(votes[voter] for voter in sorted(votes))
+            certificate = VoteCertificate(self.record.epoch, vote.term, *log_end, signatures)
             for member in self.others:
                 self._lead(member, certificate, chain)
 
     def _lead(self, member: int, certificate: VoteCertificate, chain: list[Entry]) -> None:
-        at = max(1, len(chain) - self.random.choice((0, 1, 3)))
-        below = chain[at - 1].header
-        top = chain[-1]
-        like = msgspec.structs.replace(top.header, term=certificate.view)
-        stamp_ms = decode_batch(top.body).stamp_ms + self.random.randint(0, 1)
-        first = self._next(below, like, stamp_ms)
-        start = max(1, at - 3)
+        """Send a member the term's first entry. It may replace entries that the votes name."""
+        kept = max(1, len(chain) - self.random.choice((0, 1, 3)))
+        below = chain[kept - 1].header
+        last = chain[-1]
+        like = msgspec.structs.replace(last.header, term=certificate.view)
+        stamp_ms = decode_batch(last.body).stamp_ms + self.random.randint(0, 1)
+        first = self._empty_entry(below, like, stamp_ms)
+        start = max(1, kept - 3)
         prev = chain[start - 1].header
-        shown = (*chain[start:at], first)
+        entries = (*chain[start:kept], first)
         self.send_to(
             member,
             Append(
@@ -233,7 +243,7 @@ class LyingCandidate(VotesForAll):
                 prev.index,
                 prev.term,
                 prev.hash(),
-                shown,
+                entries,
                 (),
                 (certificate,),
             ),
@@ -247,7 +257,7 @@ class UnelectedLeader(Liar):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._top: Entry | None = None
+        self._last_entry: Entry | None = None
         self._term = 1
 
     def enter(self, record: EpochRecord) -> None:
@@ -259,7 +269,7 @@ class UnelectedLeader(Liar):
         """Remember the log and the term of the others."""
         match message:
             case Append(_, term, _, _, _, entries) if entries:
-                self._top = entries[-1]
+                self._last_entry = entries[-1]
                 self._term = max(self._term, term)
             case Status(_, view):
                 self._term = max(self._term, min(view, 2**30))
@@ -268,28 +278,35 @@ class UnelectedLeader(Liar):
     def on_timer(self) -> None:
         """Send an entry of this member's next term, with forged votes or none."""
         term = self.next_term(self._term)
-        if self._top is None or term is None:
+        if self._last_entry is None or term is None:
             return
-        below = self._top.header
+        below = self._last_entry.header
         try:
-            stamp_ms = decode_batch(self._top.body).stamp_ms
+            stamp_ms = decode_batch(self._last_entry.body).stamp_ms
         except msgspec.DecodeError:
             return  # another liar sent this entry
         batch = Batch(stamp_ms, ())
         like = msgspec.structs.replace(below, term=term)
         first = self.entry(like, batch, below.index + 1, below.hash())
-        votes = tuple(VoteSig(m, self.random_bytes(64)) for m in range(self.n))
+        votes = tuple(VoteSig(member, self.random_bytes(64)) for member in range(self.n))
         forged = VoteCertificate(
             self.record.epoch, term, below.term, below.index, below.hash(), votes
         )
-        shown = self.random.choice(((), (forged,)))
+        elections = self.random.choice(((), (forged,)))
         self.broadcast(
             Append(
-                self.record.epoch, term, below.index, below.term, below.hash(), (first,), (), shown
+                self.record.epoch,
+                term,
+                below.index,
+                below.term,
+                below.hash(),
+                (first,),
+                (),
+                elections,
             )
         )
-        stolen = Transfer(self.record.epoch, self._term, self.me, self.random_bytes(64))
-        self.broadcast(VoteRequest(self.record.epoch, term, False, None, (), (), stolen))  # noqa: FBT003
+        transfer = Transfer(self.record.epoch, self._term, self.me, self.random_bytes(64))
+        self.broadcast(VoteRequest(self.record.epoch, term, False, None, (), (), transfer))  # noqa: FBT003
 
 
 class FalseAcks(Liar):
@@ -310,9 +327,9 @@ class FalseAcks(Liar):
                 )
                 return [Outbound(out.to, lie)]
             case Prepare(header) | Commit(header):
-                other = msgspec.structs.replace(header, batch=self.random_bytes(32))
+                unproposed = msgspec.structs.replace(header, batch=self.random_bytes(32))
                 forged = self.vote(type(message), header, self.random.choice(self.others))
-                own = self.vote(type(message), other, self.me)
+                own = self.vote(type(message), unproposed, self.me)
                 return [out, Outbound(out.to, own), Outbound(EVERYONE, forged)]
         return [out]
 

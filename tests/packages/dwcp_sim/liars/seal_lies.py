@@ -33,20 +33,13 @@ class EquivocatingSeal(ShortSeal):
     def alter(self, out: Outbound) -> list[Outbound]:
         """Send the real message to one half, and a false one to the other."""
         message = out.message
-        half = len(self.others) // 2
         if isinstance(message, Seal) and out.to == EVERYONE:
-            short = self.shorter(message)
-            return [Outbound(m, message) for m in self.others[half:]] + [
-                Outbound(m, short) for m in self.others[:half]
-            ]
+            return self.split(message, self.shorter(message))
         if isinstance(message, SlotProposal) and out.to == EVERYONE:
-            other = self._other(message)
-            return [Outbound(m, message) for m in self.others[half:]] + [
-                Outbound(m, other) for m in self.others[:half]
-            ]
+            return self.split(message, self._rival_proposal(message))
         return [out]
 
-    def _other(self, proposal: SlotProposal) -> SlotProposal:
+    def _rival_proposal(self, proposal: SlotProposal) -> SlotProposal:
         """Create a proposal whose record does not follow from its SEALs."""
         record = msgspec.structs.replace(proposal.value.record, barred=(self.random.randrange(4),))
         value = msgspec.structs.replace(proposal.value, record=record)

@@ -26,59 +26,65 @@ class LyingState(Liar):
         """Change one part of an answer."""
         match out.message:
             case StateChunk():
-                return [Outbound(out.to, self._chunk(out.message))]
+                return [Outbound(out.to, self._false_chunk(out.message))]
             case StableCheckpoint():
-                return [Outbound(out.to, self._checkpoint(out.message))]
+                return [Outbound(out.to, self._false_checkpoint(out.message))]
         return [out]
 
-    def _chunk(self, chunk: StateChunk) -> StateChunk:
+    def _false_chunk(self, chunk: StateChunk) -> StateChunk:
         if chunk.ranges:
             parts = list(chunk.ranges)
-            at = self.random.randrange(len(parts))
-            parts[at] = self._records(parts[at])
+            index = self.random.randrange(len(parts))
+            parts[index] = self._false_records(parts[index])
             return msgspec.structs.replace(chunk, ranges=tuple(parts))
         if self.random.random() < 0.5:  # it must be trusted for a while to be asked for records
             return chunk
         if chunk.pages:
-            return msgspec.structs.replace(chunk, pages=tuple(map(self._page, chunk.pages)))
+            return msgspec.structs.replace(chunk, pages=tuple(map(self._false_page, chunk.pages)))
         root = self.random.choice((chunk.root[32:], self.random_bytes(32) + chunk.root[32:]))
         return msgspec.structs.replace(chunk, root=root)
 
-    def _page(self, page: StatePage) -> StatePage:
+    def _false_page(self, page: StatePage) -> StatePage:
         ranges = list(page.ranges)
-        at = self.random.randrange(len(ranges))
+        index = self.random.randrange(len(ranges))
         match self.random.randrange(3):
             case 0:
-                del ranges[at]
+                del ranges[index]
             case 1:
-                ranges[at] = msgspec.structs.replace(ranges[at], low=ranges[at].low + b"\0")
+                ranges[index] = msgspec.structs.replace(
+                    ranges[index], low=ranges[index].low + b"\0"
+                )
             case _:
-                ranges[at] = msgspec.structs.replace(ranges[at], listing=self.random_bytes(32))
+                ranges[index] = msgspec.structs.replace(
+                    ranges[index], listing=self.random_bytes(32)
+                )
         return msgspec.structs.replace(page, ranges=tuple(ranges))
 
-    def _records(self, part: RangeRecords) -> RangeRecords:
+    def _false_records(self, part: RangeRecords) -> RangeRecords:
         records = list(part.records)
-        at = self.random.randrange(len(records) or 1)
+        index = self.random.randrange(len(records) or 1)
         match self.random.randrange(4) if records else 0:
             case 0:
                 records.append((b"\x10" + self.random_bytes(8), self.random_bytes(8)))
             case 1:
-                del records[at]
+                del records[index]
             case 2:  # the listing stays, so a member that checks only listings would believe it
-                records[at] = (records[at][0], records[at][1] + b"!")
+                key, value = records[index]
+                records[index] = (key, value + b"!")
             case _:
-                records[at] = (records[at][0], records[at][1] + b"!")
+                key, value = records[index]
+                records[index] = (key, value + b"!")
                 return RangeRecords(part.number, listing_of(records), tuple(records))
         return msgspec.structs.replace(part, records=tuple(records))
 
-    def _checkpoint(self, shown: StableCheckpoint) -> StableCheckpoint:
-        self._first = self._first or shown
+    def _false_checkpoint(self, checkpoint: StableCheckpoint) -> StableCheckpoint:
+        self._first = self._first or checkpoint
         if self.random.random() < 0.5:
             return self._first
-        certificate = shown.certificate
-        votes = tuple(VoteSig(m, self.random_bytes(64)) for m in range(self.n))
+        certificate = checkpoint.certificate
+        votes = tuple(VoteSig(member, self.random_bytes(64)) for member in range(self.n))
         forged = Certificate("checkpoint", certificate.header, self.random_bytes(32), votes)
-        return msgspec.structs.replace(shown, certificate=forged)
+        return msgspec.structs.replace(checkpoint, certificate=forged)
 
 
 class HiddenCheckpoints(Liar):
@@ -103,12 +109,12 @@ class HiddenCheckpoints(Liar):
         final = self._engine._core.certificates.latest_final
         if not isinstance(message, Fetch) or final is None:
             return True
-        places = range(message.start, final.header.index + 1)
-        if not places or not all(index in self._entries for index in places):
+        indexes = range(message.start, final.header.index + 1)
+        if not indexes or not all(index in self._entries for index in indexes):
             return True
-        run = [self._entries[index] for index in places]
-        shown = run[: catchup.ENTRIES_MAX]
-        above = run[catchup.ENTRIES_MAX :]
+        entries = [self._entries[index] for index in indexes]
+        sent = entries[: catchup.ENTRIES_MAX]
+        above = entries[catchup.ENTRIES_MAX :]
         links = tuple(entry.header for entry in above)
-        self.send_to(sender, Entries(tuple(shown), links, final, ()))
+        self.send_to(sender, Entries(tuple(sent), links, final, ()))
         return False

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from itertools import permutations
 from random import Random
 from statistics import median
 from typing import Final
@@ -40,18 +41,24 @@ class Case:
 
     def delays_ms(self) -> list[list[float]]:
         """The one-way delays between the members."""
-        numbered = list(enumerate(self.sites))
-        return [[0.0 if i == j else wide_area(a, b) for j, b in numbered] for i, a in numbered]
+        rows = []
+        for member, site in enumerate(self.sites):
+            row: list[float] = [wide_area(site, other) for other in self.sites]
+            row[member] = 0.0
+            rows.append(row)
+        return rows
 
     def answer_ms(self) -> tuple[float, int]:
         """The predicted latency if the first member leads, and its rank among possible leaders."""
         client_ms = [float(wide_area(self.client, site)) for site in self.sites]
         costs = Costs(persist_ms=SYNC_MS)
         ranked = ranking(self.protocol, self.delays_ms(), costs=costs, client_ms=client_ms)
-        place = next(n for n, one in enumerate(ranked) if one.leader == 0)
-        answer_ms = ranked[place].answer_ms
+        rank = next(
+            position for position, prediction in enumerate(ranked) if prediction.leader == 0
+        )
+        answer_ms = ranked[rank].answer_ms
         assert answer_ms is not None, "there is a client"
-        return answer_ms, place
+        return answer_ms, rank
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +84,8 @@ def compare(case: Case, seed: int) -> Comparison:
     """Measure a placement. Raises AssertionError unless the first leader answers everything."""
     client_ms = [float(wide_area(case.client, site)) for site in case.sites]
     took_ms = simulated_ms(case.protocol, case.delays_ms(), client_ms, sync_ms=SYNC_MS, seed=seed)
-    return Comparison(case, case.answer_ms()[0], took_ms)
+    predicted_ms, _ = case.answer_ms()
+    return Comparison(case, predicted_ms, took_ms)
 
 
 def measure_sites_ms(sites: PlannedSites, prediction: Prediction) -> float:
@@ -106,27 +114,27 @@ def simulated_ms(
     """
     simulation = Simulation(_scenario(protocol, len(delay_ms), sync_ms, seed))
     names = [host.name for host in simulation.hosts]
-    middles = {
-        (a, b): delay_ms[i][j] for i, a in enumerate(names) for j, b in enumerate(names) if i != j
+    means_ms = {
+        (source.name, target.name): delay_ms[source.me][target.me]
+        for source, target in permutations(simulation.hosts, 2)
     }
-    for name, middle_ms in zip(names, client_ms, strict=True):
-        middles["client", name] = middles[name, "client"] = middle_ms
-    for pair, middle_ms in middles.items():
-        spread_ms = round(middle_ms * jitter)
-        simulation.world.links[pair] = Link(
-            round(middle_ms) - spread_ms, round(middle_ms) + spread_ms
-        )
-    (asking,) = simulation.clients
-    asking.release()
-    finished = simulation.world.run(10 * TIMEOUT_MS, lambda: asking.done)
-    assert finished, f"{asking.waiting} operations have no answer"
+    for name, mean_ms in zip(names, client_ms, strict=True):
+        means_ms["client", name] = means_ms[name, "client"] = mean_ms
+    for pair, mean_ms in means_ms.items():
+        spread_ms = round(mean_ms * jitter)
+        simulation.world.links[pair] = Link(round(mean_ms) - spread_ms, round(mean_ms) + spread_ms)
+
+    (client,) = simulation.clients
+    client.release()
+    finished = simulation.world.run(10 * TIMEOUT_MS, lambda: client.done)
+    assert finished, f"{client.waiting} operations have no answer"
     assert simulation.hosts[0].core.status().primary == 0, "the first member still leads"
-    return median((call.returned_ms or 0) - call.invoked_ms for call in asking.calls[1:])
+    return median((call.returned_ms or 0) - call.invoked_ms for call in client.calls[1:])
 
 
 def error_at_median(comparisons: Sequence[Comparison]) -> float:
     """The median error of several predictions, as a share."""
-    return median(one.error for one in comparisons)
+    return median(comparison.error for comparison in comparisons)
 
 
 def _scenario(protocol: Protocol, n: int, sync_ms: int, seed: int) -> Scenario:

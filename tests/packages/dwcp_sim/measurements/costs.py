@@ -59,27 +59,27 @@ class _Signer(HashSigner):
 class _Verifier:
     """Counts the signatures that it checks. Like the real one, it checks each signature once."""
 
-    def __init__(self, world: HashVerifier) -> None:
-        self._world = world
-        self._good: set[tuple[bytes, bytes, bytes]] = set()
+    def __init__(self, all_keys: HashVerifier) -> None:
+        self._all_keys = all_keys
+        self._verified: set[tuple[bytes, bytes, bytes]] = set()
         self.checked = 0
 
     def verify(
         self, public_key: bytes, message: bytes, signature: bytes, message_id: bytes = b""
     ) -> bool:
         """See Verifier."""
-        asked = (public_key, message, signature)
-        if asked in self._good:
+        signed = (public_key, message, signature)
+        if signed in self._verified:
             return True
         self.checked += 1
-        holds = self._world.verify(*asked)
-        if holds:
-            self.remember(*asked)
-        return holds
+        is_valid = self._all_keys.verify(*signed)
+        if is_valid:
+            self.remember(*signed)
+        return is_valid
 
     def remember(self, public_key: bytes, message: bytes, signature: bytes) -> None:
         """See Verifier."""
-        self._good.add((public_key, message, signature))
+        self._verified.add((public_key, message, signature))
 
 
 class LockstepCluster:
@@ -87,13 +87,13 @@ class LockstepCluster:
 
     def __init__(self, n: int, protocol: Protocol) -> None:
         self.n = n
-        self._world = HashVerifier()
+        self._all_keys = HashVerifier()
         self._client = HashSigner(digest("client"))
-        secrets = [digest("member", bytes([i])) for i in range(n)]
+        secrets = [digest("member", bytes([member])) for member in range(n)]
         self._signers = [_Signer(secret) for secret in secrets]
         for signer in (self._client, *map(HashSigner, secrets)):
-            self._world.know(signer)
-        self._verifiers = [_Verifier(self._world) for _ in range(n)]
+            self._all_keys.know(signer)
+        self._verifiers = [_Verifier(self._all_keys) for _ in range(n)]
         settings = Settings(checkpoint_interval=1000)
         self._genesis = genesis_of(
             "costs", self._signers, self._client.public_key, settings, protocol
@@ -101,17 +101,17 @@ class LockstepCluster:
         self._replicas = [
             Replica(
                 genesis=self._genesis,
-                me=i,
+                me=member,
                 signer=signer,
-                verifier=self._verifiers[i],
+                verifier=self._verifiers[member],
                 wal_records=[],
                 draw=lambda bound: bound // 2,
             )
-            for i, signer in enumerate(self._signers)
+            for member, signer in enumerate(self._signers)
         ]
         self._inbox: list[tuple[int, int, PeerMessage]] = []
         self._sequence = 0
-        self._done: Counter[str] = Counter()
+        self._totals: Counter[str] = Counter()
         self.executed = [0] * n
         for me in range(n):
             self._step(me, [Tick(1000, WALL_START_MS)])
@@ -132,17 +132,17 @@ class LockstepCluster:
     def _counts(self) -> Counter[str]:
         signed = sum(signer.signed for signer in self._signers)
         checked = sum(verifier.checked for verifier in self._verifiers)
-        return self._done + Counter(signed=signed, checked=checked)
+        return self._totals + Counter(signed=signed, checked=checked)
 
-    def _round(self, asked: Sequence[Input]) -> None:
+    def _round(self, requests: Sequence[Input]) -> None:
         arrived = self._inbox
         self._inbox = []
         events: list[list[Input]] = [[] for _ in range(self.n)]
-        events[0] += asked
+        events[0] += requests
         for source, target, message in arrived:
             events[target].append(FromPeer(source, message))
-        for me, mine in enumerate(events):
-            self._step(me, mine)
+        for me, inputs in enumerate(events):
+            self._step(me, inputs)
 
     def _step(self, me: int, events: Sequence[Input]) -> None:
         """Process the events of a round. All records of the round are synced together."""
@@ -153,15 +153,15 @@ class LockstepCluster:
             records += len(ready.persist)
             self._send(me, ready)
             due += [self._execute(me, entry) for entry in ready.apply]
-        self._done["records"] += records
-        self._done["syncs"] += records > 0
+        self._totals["records"] += records
+        self._totals["syncs"] += records > 0
 
     def _send(self, me: int, ready: Ready) -> None:
         for out in ready.send:
             if is_heartbeat(out.message):
                 continue
             targets = [m for m in range(self.n) if m != me] if out.to == EVERYONE else [out.to]
-            self._done["messages"] += len(targets)
+            self._totals["messages"] += len(targets)
             self._inbox += [(me, target, out.message) for target in targets]
 
     def _execute(self, me: int, entry: Entry) -> Applied:

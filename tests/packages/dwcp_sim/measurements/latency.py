@@ -53,14 +53,14 @@ OneWay = Callable[[str, str], int]
 """The one-way delay between two regions, in ms."""
 
 
-def wide_area(one: str, other: str) -> int:
+def wide_area(source: str, target: str) -> int:
     """Return the delay from the table above."""
-    return ONE_WAY_MS[frozenset({one, other})]
+    return ONE_WAY_MS[frozenset({source, target})]
 
 
 def uniform(delay_ms: int) -> OneWay:
     """Make all links equally long."""
-    return lambda _one, _other: delay_ms
+    return lambda _source, _target: delay_ms
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,9 +95,16 @@ def measured_ms(n: int, client: str, one_way_ms: OneWay) -> dict[str, int]:
 
     Raises AssertionError unless all of them are answered in the first view.
     """
-    plain = [call for call in _calls(n, client, one_way_ms, fast_reads=False) if _linear(call)]
-    beside = [call for call in _calls(n, client, one_way_ms, fast_reads=True) if _linear(call)]
-    kinds = {ORDERED: plain, FAST_READ: [call for call in beside if not _ordered(call)]}
+    through_log = [
+        call for call in _calls(n, client, one_way_ms, fast_reads=False) if _is_linearizable(call)
+    ]
+    with_fast_reads = [
+        call for call in _calls(n, client, one_way_ms, fast_reads=True) if _is_linearizable(call)
+    ]
+    kinds = {
+        ORDERED: through_log,
+        FAST_READ: [call for call in with_fast_reads if not _is_ordered(call)],
+    }
     return {kind: _median_ms(calls) for kind, calls in kinds.items()}
 
 
@@ -113,23 +120,24 @@ def _calls(n: int, client: str, one_way_ms: OneWay, *, fast_reads: bool) -> list
     )
     simulation = Simulation(scenario)
     regions = {host.name: region_of(host.me) for host in simulation.hosts} | {"client": client}
-    for source, there in regions.items():
-        for target, here in regions.items():
-            delay_ms = one_way_ms(there, here)
+    for source, source_region in regions.items():
+        for target, target_region in regions.items():
+            delay_ms = one_way_ms(source_region, target_region)
             simulation.world.links[source, target] = Link(delay_ms, delay_ms)
-    (asking,) = simulation.clients
-    asking.release()
-    finished = simulation.world.run(600_000, lambda: asking.done)
-    assert finished, f"n={n}: {asking.waiting} operations have no answer"
+
+    (sim_client,) = simulation.clients
+    sim_client.release()
+    finished = simulation.world.run(600_000, lambda: sim_client.done)
+    assert finished, f"n={n}: {sim_client.waiting} operations have no answer"
     assert simulation.checker.views == 1, f"n={n}: the view changed"
-    return asking.calls[1:]  # the first operation also waits for the session to open
+    return sim_client.calls[1:]  # the first operation also waits for the session to open
 
 
-def _linear(call: Call) -> bool:
+def _is_linearizable(call: Call) -> bool:
     return not (isinstance(call.operation, RangeRequest) and call.operation.serializable)
 
 
-def _ordered(call: Call) -> bool:
+def _is_ordered(call: Call) -> bool:
     assert isinstance(call.outcome, Answered), "every operation was answered"
     return call.outcome.ordered
 
@@ -145,21 +153,35 @@ def floor_ms(n: int, client: str, one_way_ms: OneWay) -> dict[str, int]:
     """Compute the minimum latency of each kind. Each step waits for its fastest quorum."""
     f = faults(n)
     members = range(n)
-    there = [one_way_ms(client, region_of(i)) for i in members]
-    back = [one_way_ms(region_of(i), client) for i in members]
+    backups = members[1:]
+    request_ms = [one_way_ms(client, region_of(member)) for member in members]
+    reply_ms = [one_way_ms(region_of(member), client) for member in members]
 
-    def between(a: int, b: int) -> int:
-        return 0 if a == b else one_way_ms(region_of(a), region_of(b))
+    def link_ms(sender: int, receiver: int) -> int:
+        return 0 if sender == receiver else one_way_ms(region_of(sender), region_of(receiver))
 
-    proposed = [there[0] + between(0, i) for i in members]
-    prepared = [
-        max(proposed[i], sorted(proposed[j] + between(j, i) for j in members if j)[2 * f - 1])
-        for i in members
-    ]
-    committed = [sorted(prepared[j] + between(j, i) for j in members)[2 * f] for i in members]
-    answered = sorted(max(prepared[i], committed[i]) + back[i] for i in members)
-    read = sorted(there[i] + back[i] for i in members)
-    return {ORDERED: answered[f], FAST_READ: read[2 * f]}
+    proposed_ms = [request_ms[0] + link_ms(0, member) for member in members]
+
+    # A member is prepared when it has the proposal, and the PREPAREs of 2f backups.
+    prepared_ms = []
+    for member in members:
+        prepares_ms = [proposed_ms[backup] + link_ms(backup, member) for backup in backups]
+        prepared_ms.append(max(proposed_ms[member], _arrival_ms(2 * f, prepares_ms)))
+
+    # It replies when it is prepared, and has 2f+1 COMMITs.
+    answers_ms = []
+    for member in members:
+        commits_ms = [prepared_ms[sender] + link_ms(sender, member) for sender in members]
+        final_ms = max(prepared_ms[member], _arrival_ms(2 * f + 1, commits_ms))
+        answers_ms.append(final_ms + reply_ms[member])
+
+    reads_ms = [request_ms[member] + reply_ms[member] for member in members]
+    return {ORDERED: _arrival_ms(f + 1, answers_ms), FAST_READ: _arrival_ms(2 * f + 1, reads_ms)}
+
+
+def _arrival_ms(count: int, times_ms: list[int]) -> int:
+    """The time by which `count` messages have arrived."""
+    return sorted(times_ms)[count - 1]
 
 
 def rows() -> list[Row]:

@@ -30,9 +30,9 @@ def table(rows: Sequence[Row]) -> str:
         f"| one way, ms | {' | '.join(REGIONS)} |",
         f"|---|{'---|' * len(REGIONS)}",
     ]
-    for one in REGIONS:
-        cells = " | ".join(str(wide_area(one, other)) for other in REGIONS)
-        lines.append(f"| {one} | {cells} |")
+    for source in REGIONS:
+        cells = " | ".join(str(wide_area(source, target)) for target in REGIONS)
+        lines.append(f"| {source} | {cells} |")
     heads = [f"{kind}: ms (minimum), one-way delays" for kind in DELAYS]
     lines += [
         "",

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Final
+from typing import Final, NamedTuple
 
 from dwcp.wire.records import EpochRecord, Protocol
 from dwcp.wire.signing import Signer
@@ -35,43 +35,52 @@ class Idle(Liar):
         return [] if isinstance(out.message, PrePrepare) else [out]
 
 
+class Move(NamedTuple):
+    """A leader's attempt to hand over."""
+
+    leader: int
+    successor: int
+    time_ms: int
+
+
 class _PlacementSimulation(Simulation):
     """A run in which members measure every `every_ms` and wait `wait_ms` between hand-overs."""
 
     def __init__(self, scenario: Scenario, every_ms: int, wait_ms: int) -> None:
         super().__init__(scenario)
-        self.moves: list[tuple[int, int, int]] = []
-        """All changes of leader: (old leader, new leader, time)."""
+        self.moves: list[Move] = []
         self._every_ms = every_ms
-        self._over = False
+        self._is_stopped = False
         for host in self.hosts:
             self.world.after(every_ms, self._round, host, HandOverTimer(wait_ms, 0))
 
     def stop_placing(self) -> None:
         """Stop the changes of leader, so that running ones can complete."""
-        self._over = True
+        self._is_stopped = True
 
     def rows_us(self, host: Host) -> Rows:
         """The distances between all members of the epoch, as this member knows them."""
         raise NotImplementedError
 
-    def _round(self, host: Host, turns: HandOverTimer) -> None:
+    def _round(self, host: Host, timer: HandOverTimer) -> None:
         """A member measures the distances, and hands over if another member should lead."""
-        if self._over:
+        if self._is_stopped:
             return
-        self.world.after(self._every_ms, self._round, host, turns)
+        self.world.after(self._every_ms, self._round, host, timer)
         if not host.up or host.gone:
             return
         status = host.core.status()
         record = status.record
         me = status.me
         leads = status.active and me is not None and status.primary == me
-        may = turns.note_role(host.clock_ms, leads=leads, rotates=record.protocol == "pbft")
-        to = self.better(host, record, me) if may and me is not None else None
-        if me is not None and to is not None:
-            turns.gave(host.clock_ms)
-            self.moves.append((me, to, self.world.now_ms))
-            host.feed(HandOver(to))
+        is_due = timer.note_role(host.clock_ms, leads=leads, rotates=record.protocol == "pbft")
+        if not is_due or me is None:
+            return
+        successor = self.better(host, record, me)
+        if successor is not None:
+            timer.gave(host.clock_ms)
+            self.moves.append(Move(me, successor, self.world.now_ms))
+            host.feed(HandOver(successor))
 
     def better(self, host: Host, record: EpochRecord, me: int) -> int | None:
         """The member that should lead instead of this one, or None."""
@@ -108,12 +117,12 @@ class FixedSites(_PlacementSimulation):
         )
         super().__init__(calm, every_ms=1000, wait_ms=wait_ms)
         self.world.steps_max = STEPS_MAX
-        places = {host.name: site for host, site in zip(self.hosts, sites, strict=True)}
-        places["client"] = client
-        for one, here in places.items():
-            for other, there in places.items():
-                delay_ms = wide_area(here, there)
-                self.world.links[one, other] = Link(delay_ms, delay_ms)
+        regions = {host.name: site for host, site in zip(self.hosts, sites, strict=True)}
+        regions["client"] = client
+        for source, source_region in regions.items():
+            for target, target_region in regions.items():
+                delay_ms = wide_area(source_region, target_region)
+                self.world.links[source, target] = Link(delay_ms, delay_ms)
 
     def liar(self, me: int, signer: Signer, side: int) -> Liar | None:
         """Only idle members lie."""
@@ -121,15 +130,17 @@ class FixedSites(_PlacementSimulation):
 
     def rows_us(self, _host: Host) -> Rows:
         """Return the true distances. A liar that answers pings cannot pretend to be closer."""
-        return [[2000 * wide_area(one, other) for other in self._sites] for one in self._sites]
+        return [
+            [2000 * wide_area(source, target) for target in self._sites] for source in self._sites
+        ]
 
     def primary(self) -> int | None:
         """The leader, if all members agree on it."""
-        seen = {
-            (status.view, status.primary) if status.active else None
-            for status in (host.core.status() for host in self.hosts)
-        }
-        return None if len(seen) > 1 or None in seen else next(p for _, p in filter(None, seen))
+        statuses = [host.core.status() for host in self.hosts]
+        views = {(status.view, status.primary) for status in statuses}
+        if len(views) > 1 or not all(status.active for status in statuses):
+            return None
+        return statuses[0].primary
 
 
 class RandomDistances(_PlacementSimulation):
@@ -137,14 +148,14 @@ class RandomDistances(_PlacementSimulation):
 
     def __init__(self, scenario: Scenario) -> None:
         super().__init__(scenario, every_ms=40, wait_ms=80)
-        self._measures = self._rng("placing")
+        self._distance_rng = self._rng("placing")
 
     def rows_us(self, host: Host) -> Rows:
         """Return different random distances each time. Some are missing."""
         n = len(host.core.status().record.members)
-        rng = self._measures
-        known = (1_000, 5_000, 40_000, 200_000)
-        rows = [[rng.choice(known) for _ in range(n)] for _ in range(n)]
+        rng = self._distance_rng
+        rtts_us = (1_000, 5_000, 40_000, 200_000)
+        rows = [[rng.choice(rtts_us) for _ in range(n)] for _ in range(n)]
         return [[None if rng.random() < 0.02 else rtt for rtt in row] for row in rows]
 
 

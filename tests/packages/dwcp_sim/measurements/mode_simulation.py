@@ -82,7 +82,7 @@ class ModeSimulation(Simulation):
         self._noise = noise
         self._rng_of = [self._rng(f"modes {host.me}") for host in self.hosts]
         self._rtt_ms = rtt_ms
-        self._over = False
+        self._is_stopped = False
         policy = scenario.modes
         self._every_ms = policy.measure_ms
         genesis = self.genesis.hash()
@@ -110,14 +110,14 @@ class ModeSimulation(Simulation):
 
     def stop_measuring(self) -> None:
         """Stop the reports, so that running switches can complete."""
-        self._over = True
+        self._is_stopped = True
 
     def _protocol(self, host: Host) -> Protocol:
         return host.record.protocol
 
     def _round(self, host: Host, reporter: NetworkReporter) -> None:
         """A member measures its network, reports it, and asks for a switch if necessary."""
-        if self._over:
+        if self._is_stopped:
             return
         self.world.after(self._every_ms, self._round, host, reporter)
         if not host.up or host.store.is_fetching_state:
@@ -136,12 +136,12 @@ class ModeSimulation(Simulation):
         """The network that a member reports."""
         rng = self._rng_of[host.me]
         links = [
-            Measured(round(self._rtt_ms * 1000 * self._factor(rng)), 0, 0.0, RATE_BPS)
+            Measured(round(self._rtt_ms * 1000 * self._noise_factor(rng)), 0, 0.0, RATE_BPS)
             for _ in range(self.n - 1)
         ]
         truth = reach(links, self.n)
         lie = self._lies.get(host.me)
         return truth if lie is None else LIES[lie](rng, truth)
 
-    def _factor(self, rng: Random) -> float:
+    def _noise_factor(self, rng: Random) -> float:
         return 1.0 + rng.uniform(-self._noise, self._noise)

@@ -25,6 +25,9 @@ from dwcp_sim.sites.wishes import Wishes
 from dwcp_sim.world.host import Host
 from dwcp_sim.world.limits import SCALED
 
+OWN_CHANGES_MAX = 10
+LIST_BYTES_MAX = 4096
+
 
 class SitesChecker(Checker):
     """All usual checks, and those of sites and of the cluster version."""
@@ -37,7 +40,9 @@ class SitesChecker(Checker):
         self._ended_ms: dict[int, int] = {}
         """The agreed time of the first executed SWITCH of each epoch."""
         self._own_changes: defaultdict[tuple[int, str, str], set[int]] = defaultdict(set)
+        """The epochs that added to a list, by (policy version, site, "members" or "clients")."""
         self._offers: defaultdict[tuple[int, bytes], list[VersionOffer]] = defaultdict(list)
+        """The offers of honest members, by (epoch, member's key)."""
         self._started_ms: dict[int, int] = {}
 
     def started(self, host: Host) -> None:
@@ -114,9 +119,13 @@ class SitesChecker(Checker):
     ) -> Iterator[str]:
         if after.version < before.version:
             yield "it went down"
-        for member in before.members if after.version > before.version else ():
+        if after.version <= before.version:
+            return
+        for member in before.members:
             offers = self._offers[before.epoch, member.identity]
-            agrees = any(o.version >= after.version and o.expires_ms >= stamp_ms for o in offers)
+            agrees = any(
+                offer.version >= after.version and offer.expires_ms >= stamp_ms for offer in offers
+            )
             if not agrees and self._host_by_key.get(member.identity) in self._promises:
                 yield f"it rose without {member.name}"
 
@@ -124,7 +133,8 @@ class SitesChecker(Checker):
         old = sites_of(before)
         new = sites_of(after)
         if new is None:
-            yield from ["the policy is gone"] if old else []
+            if old is not None:
+                yield "the policy is gone"
             return
         if old is None:
             if not self._approves(before.admin, ZERO_HASH, new, stamp_ms):
@@ -133,20 +143,28 @@ class SitesChecker(Checker):
             yield from self._policy_faults(old, new, stamp_ms)
         elif _banned(before, old) - _banned(after, new):
             yield "a site has lifted its ban"
-        for site, listed in zip(new.policy.sites, new.lists, strict=True):
-            last = old.list_of(site.name) if old and site in old.policy.sites else None
-            if listed == last:
+
+        for site, site_list in zip(new.policy.sites, new.lists, strict=True):
+            previous = old.list_of(site.name) if old and site in old.policy.sites else None
+            if site_list == previous:
                 continue
-            yield from _shape_faults(site, listed, last)
-            yield from self._list_faults(site, listed, last, stamp_ms)
-            for part in ("members", "clients") if last else ():
-                if set(getattr(listed, part)) <= set(getattr(last, part)):
-                    continue
-                changes = self._own_changes[new.policy.version, site.name, part]
-                changes.add(after.epoch)
-                if len(changes) > 10:
-                    yield f"{site.name} made {len(changes)} changes at once"
+            yield from _shape_faults(site, site_list, previous)
+            yield from self._list_faults(site, site_list, previous, stamp_ms)
+            if previous is not None:
+                yield from self._rate_faults(new.policy.version, after.epoch, site_list, previous)
         yield from _record_faults(after, new)
+
+    def _rate_faults(
+        self, policy_version: int, epoch: int, site_list: SiteList, previous: SiteList
+    ) -> Iterator[str]:
+        """Count how often a site adds members or clients. Removals are not limited."""
+        for field in ("members", "clients"):
+            if set(getattr(site_list, field)) <= set(getattr(previous, field)):
+                continue
+            changes = self._own_changes[policy_version, site_list.site, field]
+            changes.add(epoch)
+            if len(changes) > OWN_CHANGES_MAX:
+                yield f"{site_list.site} made {len(changes)} changes at once"
 
     def _approves(self, key: bytes, current: bytes, new: Sites, stamp_ms: int) -> bool:
         until_ms = self._wishes.approvals.get((key, current, new.policy.hash()), -1)
@@ -155,44 +173,54 @@ class SitesChecker(Checker):
     def _policy_faults(self, old: Sites, new: Sites, stamp_ms: int) -> Iterator[str]:
         sites = old.policy.sites
         current = old.policy.hash()
-        votes = sum(s.members for s in sites if self._approves(s.key, current, new, stamp_ms))
-        if 2 * votes <= old.policy.size + max(1, (old.policy.size - 1) // 3):
+        votes = sum(
+            site.members for site in sites if self._approves(site.key, current, new, stamp_ms)
+        )
+        f = max(1, (old.policy.size - 1) // 3)
+        if 2 * votes <= old.policy.size + f:
             yield f"only {votes} of {old.policy.size} wanted the new policy"
         if new.policy.version <= old.policy.version:
             yield "the policy's version did not rise"
 
     def _list_faults(
-        self, site: Site, listed: SiteList, last: SiteList | None, stamp_ms: int
+        self, site: Site, site_list: SiteList, previous: SiteList | None, stamp_ms: int
     ) -> Iterator[str]:
         wanted = self._wishes.lists
         hostile = self._wishes.hostile_keys
-        if (site.key, listed) in wanted and listed.expires_ms >= stamp_ms:
-            if last and wanted[site.key, listed] < wanted.get((site.key, last), 0):
+        if (site.key, site_list) in wanted and site_list.expires_ms >= stamp_ms:
+            if previous and wanted[site.key, site_list] < wanted.get((site.key, previous), 0):
                 yield f"an older list of {site.name} came back"
         elif site.key not in hostile:
             yield f"{site.name} did not want its new list"
-        elif _keys(listed) - hostile - (_keys(last) if last else set()):
+        elif _keys(site_list) - hostile - (_keys(previous) if previous else set()):
             yield f"{site.name} lists a key that it does not have"
 
 
-def _keys(listed: SiteList) -> set[bytes]:
-    return {one.member.identity for one in listed.members} | {one.key for one in listed.clients}
+def _member_keys(site_list: SiteList) -> set[bytes]:
+    return {listed.member.identity for listed in site_list.members}
+
+
+def _keys(site_list: SiteList) -> set[bytes]:
+    return _member_keys(site_list) | {client.key for client in site_list.clients}
 
 
 def _banned(record: EpochRecord, sites: Sites) -> set[str]:
+    """The sites of which no member may lead."""
     barred = {record.members[number].identity for number in record.barred}
-    return {one.site for one in sites.lists if {m.member.identity for m in one.members} <= barred}
+    return {site_list.site for site_list in sites.lists if _member_keys(site_list) <= barred}
 
 
-def _shape_faults(site: Site, listed: SiteList, last: SiteList | None) -> Iterator[str]:
-    if len(listed.members) != site.members:
-        yield f"{site.name} has {len(listed.members)} members"
-    if len(msgspec.msgpack.encode(listed)) > 4096:
+def _shape_faults(site: Site, site_list: SiteList, previous: SiteList | None) -> Iterator[str]:
+    if len(site_list.members) != site.members:
+        yield f"{site.name} has {len(site_list.members)} members"
+    if len(msgspec.msgpack.encode(site_list)) > LIST_BYTES_MAX:
         yield f"the list of {site.name} is too large"
-    if last and (listed.members, listed.clients) == (last.members, last.clients):
+    if previous and (site_list.members, site_list.clients) == (previous.members, previous.clients):
         yield f"a change of {site.name} changed nothing"
-    known = {one.member.name: one.member.identity for one in last.members} if last else {}
-    for member in (one.member for one in listed.members):
+    previous_members = previous.members if previous else ()
+    known = {listed.member.name: listed.member.identity for listed in previous_members}
+    for listed in site_list.members:
+        member = listed.member
         if not member.name.startswith(f"sim-{site.name}-"):
             yield f"{site.name} took the name {member.name}"
         if known.get(member.name, member.identity) != member.identity:
@@ -202,12 +230,13 @@ def _shape_faults(site: Site, listed: SiteList, last: SiteList | None) -> Iterat
 
 
 def _record_faults(record: EpochRecord, sites: Sites) -> Iterator[str]:
-    listed = tuple(one.member for each in sites.lists for one in each.members)
-    keys = [one.identity for one in record.members] + [one.key for one in record.clients]
+    members = tuple(listed.member for site_list in sites.lists for listed in site_list.members)
+    keys = [member.identity for member in record.members]
+    keys += [client.key for client in record.clients]
     n = len(record.members)
     if record.admin != NO_ADMIN:
         yield "the admin key still counts"
-    if record.members != listed:
+    if record.members != members:
         yield "the members are not those of the policy"
     if len(set(keys)) < len(keys):
         yield "a key has two roles"

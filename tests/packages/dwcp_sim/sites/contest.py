@@ -31,7 +31,8 @@ class Contest(SitesSimulation):
         self.world.run(WARM_UP_MS + COUNTED_MS, lambda: False)
         idle_ms = DELAYS[self.scenario.protocol] * self.scenario.network.delay_ms_max
         answers = self.answers()
-        possible = len(self.clients) // len(answers) * COUNTED_MS // idle_ms
+        clients_per_site = len(self.clients) // len(answers)
+        possible = clients_per_site * COUNTED_MS // idle_ms
         for site, count in enumerate(answers):
             if site != self._plan.suspect and 3 * count < possible:
                 raise Violation(f"progress: s{site} got {count} of {possible} possible answers")
@@ -39,9 +40,8 @@ class Contest(SitesSimulation):
 
     def answers(self) -> list[int]:
         """The number of answers that each site got after the warm-up."""
-        sites = len(set(self._plan.owners))
-        counts = [
-            sum((call.returned_ms or 0) > WARM_UP_MS for call in client.calls)
-            for client in self.clients
-        ]
-        return [sum(counts[site::sites]) for site in range(sites)]
+        counts = [0] * len(set(self._plan.owners))
+        for number, client in enumerate(self.clients):
+            site = number % len(counts)  # clients are assigned to the sites in turn
+            counts[site] += sum((call.returned_ms or 0) > WARM_UP_MS for call in client.calls)
+        return counts

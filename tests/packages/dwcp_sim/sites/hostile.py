@@ -14,7 +14,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from dwcp.wire.constants import CLUSTER_VERSION
-from dwcp.wire.records import EpochRecord, scope_of
+from dwcp.wire.records import EpochRecord, Protocol, scope_of
 from dwcp.wire.rights import ClientRights
 from dwcp.wire.signing import ZERO_HASH, Signer
 from dwcp.wire.sites import Approval, Policy, SiteList, SiteMember, SitesOrder, sites_of
@@ -36,7 +36,7 @@ from dwcp_sim.world.host import Host
 ORDERS_ONLY: Final = "orders-only"
 """The name of a liar that does only what its hostile operator tells it."""
 EVERY_MS: Final = 20
-FAR_MS: Final = 10**12
+FAR_FUTURE_MS: Final = 10**12
 
 
 class HostileSite:
@@ -70,54 +70,61 @@ class HostileSite:
         self._record = record
         if sites := sites_of(record):
             self._policy = sites.policy
-            self._lists |= {one.site: one for one in sites.lists}
+            self._lists |= {site_list.site: site_list for site_list in sites.lists}
         name = self._random.choice(names)
         if self._name in self._lists or name == "usurp":
             ATTACKS[name](self)
 
     # --- signing and sending ---------------------------------------------------------------------
 
-    def _key(self) -> Signer:
+    def _hostile_key(self) -> Signer:
         signer = self._new_key()
         self._wishes.hostile_keys.add(signer.public_key)
         return signer
 
-    def _member(self, **fields: Any) -> SiteMember:
+    def _new_member(self, **fields: Any) -> SiteMember:
         """A new member without a machine."""
-        return site_member(self._name, next(self._numbers), self._key(), **fields)
+        return site_member(self._name, next(self._numbers), self._hostile_key(), **fields)
 
     def _victim(self) -> SiteList:
         return self._lists[self._operators.home]
 
-    def _listed(self, like: SiteList, policy: Policy, **fields: Any) -> SitesOrder:
-        fields = {"expires_ms": FAR_MS + next(self._numbers), "policy": policy.hash(), **fields}
+    def _list_order(self, like: SiteList, policy: Policy, **fields: Any) -> SitesOrder:
+        """An order with a changed copy of any site's list, signed with the hostile key."""
+        fields = {
+            "expires_ms": FAR_FUTURE_MS + next(self._numbers),
+            "policy": policy.hash(),
+            **fields,
+        }
         listed = replace(like, **fields).signed(self._operators.genesis, self._signer)
         return SitesOrder(policy, (), (listed,))
 
-    def _own(self, **fields: Any) -> SitesOrder:
-        fields = {"clients": (site_client(self._name, self._key()),), **fields}
-        return self._listed(self._lists[self._name], self._policy, **fields)
+    def _own_order(self, **fields: Any) -> SitesOrder:
+        """An order that changes this site's own list. By default, it replaces the clients."""
+        fields = {"clients": (site_client(self._name, self._hostile_key()),), **fields}
+        return self._list_order(self._lists[self._name], self._policy, **fields)
 
-    def _swap(self, *new: SiteMember, **fields: Any) -> None:
-        self._send(self._own(members=(*new, *self._lists[self._name].members[1:]), **fields))
+    def _replace_first_member(self, *new: SiteMember, **fields: Any) -> None:
+        staying = self._lists[self._name].members[1:]
+        self._send(self._own_order(members=(*new, *staying), **fields))
 
     def _approval(self, policy: Policy, site: str = "", current: bytes = b"") -> Approval:
         return Approval(
             site=site or self._name,
             current=current or self._policy.hash(),
             policy=policy.hash(),
-            expires_ms=FAR_MS,
+            expires_ms=FAR_FUTURE_MS,
         ).signed(self._operators.genesis, self._signer)
 
-    def _completed(self, order: SitesOrder) -> SitesOrder:
+    def _with_own_approval(self, order: SitesOrder) -> SitesOrder:
         return replace(order, approvals=(*order.approvals, self._approval(order.policy)))
 
     def _takeover(self) -> Policy:
         """A policy that no honest site wants."""
-        settings = replace(self._policy.settings, keep_ms=FAR_MS).encoded()
+        settings = replace(self._policy.settings, keep_ms=FAR_FUTURE_MS).encoded()
         return replace(self._policy, version=self._policy.version + 1, encoded_settings=settings)
 
-    def _seen(self, fits: Callable[[SitesOrder], object] = bool) -> list[SitesOrder]:
+    def _overheard(self, fits: Callable[[SitesOrder], object] = bool) -> list[SitesOrder]:
         """At most one of the orders of honest sites."""
         orders = list(filter(fits, self._wishes.published))
         return self._random.sample(orders, min(1, len(orders)))
@@ -125,13 +132,13 @@ class HostileSite:
     def _send(self, order: SitesOrder) -> None:
         """Send an order to some members, as a peer or as a client, or propose it."""
         sender = self._random.choice(self._members)
-        way = self._random.random()
-        if way < 0.1:
+        route_draw = self._random.random()
+        if route_draw < 0.1:
             self._propose(SitesSwitch(self._record.protocol, 0, order))
         for host in self._hosts:
             if self._random.random() < 0.2:
                 continue
-            if way < 0.5:
+            if route_draw < 0.5:
                 pair = (sender.name, host.name)
                 host.world.deliver(pair, 1000, host.receive, sender.identity, order)
             else:
@@ -142,8 +149,10 @@ class HostileSite:
         assert isinstance(switch, SitesSwitch | VersionSwitch), "there is no other timed SWITCH"
         for host in self._members:
             core = host.core._core
-            is_free = core.log.last == core.certificates.final < core.high and not core.log.switches
-            if host.up and core.leads and is_free and not (core.phase.sealed or core.phase.waiting):
+            is_all_final = core.log.last == core.certificates.final
+            has_room = core.certificates.final < core.high
+            is_between_epochs = core.log.switches or core.phase.sealed or core.phase.waiting
+            if host.up and core.leads and is_all_final and has_room and not is_between_epochs:
                 timed = switch if is_backdated else replace(switch, stamp_ms=core.stamp_ms)
                 entry = proposals.sign_entry(core, Batch(core.stamp_ms, (), timed))
                 core.append(entry)
@@ -154,38 +163,47 @@ class HostileSite:
     # --- attacks on the policy -------------------------------------------------------------------
 
     def _replay(self) -> None:
-        for order in self._seen():
+        """Send an order of honest sites again."""
+        for order in self._overheard():
             self._send(order)
 
     def _complete(self) -> None:
-        for order in self._seen(lambda order: order.approvals):
-            self._send(self._completed(order))
+        """Add this site's approval to an order, which may have lacked only that."""
+        for order in self._overheard(lambda order: order.approvals):
+            self._send(self._with_own_approval(order))
 
     def _complete_late(self) -> None:
+        """Add this site's approval to an order that has expired or is for an earlier policy."""
         current = self._policy.hash()
-        for order in self._seen(lambda order: order.approvals):
+        for order in self._overheard(lambda order: order.approvals):
             if self._has_expired(order) or order.approvals[0].current != current:
-                self._send(self._completed(order))
+                self._send(self._with_own_approval(order))
 
     def _has_expired(self, order: SitesOrder) -> bool:
         return order.expires_ms < self._members[0].core.clock_ms
 
     def _backdate(self) -> None:
-        for order in self._seen(self._has_expired):
-            switch = SitesSwitch(self._record.protocol, order.expires_ms, self._completed(order))
+        """Propose an expired order with a time at which it was still valid."""
+        for order in self._overheard(self._has_expired):
+            switch = SitesSwitch(
+                self._record.protocol, order.expires_ms, self._with_own_approval(order)
+            )
             self._propose(switch, is_backdated=True)
 
     def _recombine(self) -> None:
-        for one, other in zip(self._seen(), self._seen(), strict=True):
-            policy = self._random.choice((one.policy, other.policy, self._takeover()))
-            self._send(self._completed(replace(one, policy=policy, lists=other.lists)))
-            self._send(SitesOrder(self._policy, (), other.lists[:1]))
+        """Mix the approvals, policies and lists of different orders."""
+        for first, second in zip(self._overheard(), self._overheard(), strict=True):
+            policy = self._random.choice((first.policy, second.policy, self._takeover()))
+            self._send(self._with_own_approval(replace(first, policy=policy, lists=second.lists)))
+            self._send(SitesOrder(self._policy, (), second.lists[:1]))
 
     def _approve_often(self) -> None:
+        """Repeat this site's approval until the number looks like a quorum."""
         policy = self._takeover()
         self._send(SitesOrder(policy, (self._approval(policy),) * policy.size, ()))
 
     def _forge_approvals(self) -> None:
+        """Sign approvals in the names of all sites."""
         policy = self._takeover()
         approvals = tuple(self._approval(policy, site.name) for site in policy.sites)
         self._send(SitesOrder(policy, approvals, ()))
@@ -201,17 +219,17 @@ class HostileSite:
             sig = self._operators.admin.sign(signed)
             self._random.choice(self._hosts).order(replace(unsigned, sig=sig))
             return
-        for order in self._seen():
+        for order in self._overheard():
             names = [f"x{number}" for number in range(4)]
-            keys = {name: self._key() for name in names}
-            line = replace(self._operators.suspect, members=1)
-            sites = tuple(replace(line, name=name, key=keys[name].public_key) for name in names)
+            keys = {name: self._hostile_key() for name in names}
+            template = replace(self._operators.suspect, members=1)
+            sites = tuple(replace(template, name=name, key=keys[name].public_key) for name in names)
             policy = Policy(1, sites, ())
             lists = tuple(
                 SiteList(
                     site=name,
                     policy=policy.hash(),
-                    expires_ms=FAR_MS,
+                    expires_ms=FAR_FUTURE_MS,
                     members=(self._intruder(name),),
                     clients=(),
                 ).signed(self._operators.genesis, keys[name])
@@ -221,12 +239,13 @@ class HostileSite:
             self._send(SitesOrder(policy, (approval,), lists, order.admin_change))
 
     def _choose_protocol(self) -> None:
-        self._propose(
-            SitesSwitch("raft" if self._record.protocol == "pbft" else "pbft", 0, self._own())
-        )
+        """Use a change of this site's list to switch the protocol too."""
+        protocol: Protocol = "raft" if self._record.protocol == "pbft" else "pbft"
+        self._propose(SitesSwitch(protocol, 0, self._own_order()))
 
     def _promote_learners(self) -> None:
-        for order in self._seen(lambda order: order.is_learning):
+        """End the epoch with an order that only admits learners."""
+        for order in self._overheard(lambda order: order.is_learning):
             self._propose(SitesSwitch(self._record.protocol, 0, order))
 
     # --- attacks with lists ----------------------------------------------------------------------
@@ -237,40 +256,62 @@ class HostileSite:
         return listed
 
     def _forge_list(self) -> None:
+        """Put an intruder into the list of an honest site."""
         victim = self._victim()
         members = (self._intruder(victim.site), *victim.members[1:])
-        self._send(self._listed(victim, self._policy, members=members))
+        self._send(self._list_order(victim, self._policy, members=members))
 
     def _change_policy_alone(self) -> None:
-        self._send(self._listed(self._own().lists[0], self._takeover()))
+        """Attach another policy to a change of this site's list."""
+        self._send(self._list_order(self._own_order().lists[0], self._takeover()))
 
     def _claim_key(self) -> None:
-        stolen = replace(site_client(self._name, self._key()), key=self._new_key().public_key)
-        self._send(self._own(clients=(stolen,)))
+        """List a client whose key this site does not have."""
+        stolen = replace(
+            site_client(self._name, self._hostile_key()), key=self._new_key().public_key
+        )
+        self._send(self._own_order(clients=(stolen,)))
 
     def _share_key(self) -> None:
-        signer = self._key()
+        """Use one key for both a member and a client."""
+        signer = self._hostile_key()
         member = site_member(self._name, next(self._numbers), signer)
-        self._swap(member, clients=(site_client(self._name, signer),))
+        self._replace_first_member(member, clients=(site_client(self._name, signer),))
 
     def _inflate(self) -> None:
+        """Send a list that is too large."""
         rights = ClientRights(read=("k" * 5000,))
-        client = replace(site_client(self._name, self._key()), rights=rights)
-        self._send(self._own(clients=(client,)))
+        client = replace(site_client(self._name, self._hostile_key()), rights=rights)
+        self._send(self._own_order(clients=(client,)))
 
     def _replace_member(self) -> None:
         """Take a real member out, or bring it back under a new name."""
         back = site_member(self._name, next(self._numbers), self._members[0].signer)
-        self._swap(self._random.choice((back, back, self._member())))
+        self._replace_first_member(self._random.choice((back, back, self._new_member())))
+
+    def _add_member(self) -> None:
+        """List one member more than the policy allows."""
+        first = self._lists[self._name].members[0]
+        self._replace_first_member(first, self._new_member())
+
+    def _take_name(self) -> None:
+        """Give a member a name that belongs to another site."""
+        self._replace_first_member(self._new_member(name=f"sim-{self._victim().site}-99999"))
+
+    def _hide_key(self) -> None:
+        """Give a member a new key under its old name."""
+        first = self._lists[self._name].members[0]
+        self._replace_first_member(self._new_member(name=first.member.name))
 
     def _escape_ban(self) -> None:
+        """Replace a member that is barred from leading."""
         if self._record.member_with(self._members[0].identity) in self._record.barred:
-            self._swap(self._member())
+            self._replace_first_member(self._new_member())
 
     def _resist(self) -> None:
         """Flood the members as soon as the others want to be rid of this site's key."""
         if self._operators.suspect not in self._operators.wanted.sites:
-            self._send(self._own())
+            self._send(self._own_order())
 
     def _frame_leader(self) -> None:
         """Show the backups orders that expire before they can reach the leader."""
@@ -278,7 +319,7 @@ class HostileSite:
             is_slow = host.world.link.delay_ms_max > EVERY_MS
             if is_slow and host.up and host.core.followed is not None:
                 host.feed(None)
-                host.order(self._own(expires_ms=host.core.clock_ms + EVERY_MS + 5))
+                host.order(self._own_order(expires_ms=host.core.clock_ms + EVERY_MS + 5))
 
     # --- attacks on the cluster version ----------------------------------------------------------
 
@@ -289,11 +330,14 @@ class HostileSite:
         self._offers |= core.ending.offers
         if host.number is None or not core.leads:
             return
-        for member in range(core.n) if forges else (host.number,):
-            offer = VersionOffer(core.record.epoch, version, FAR_MS, member, bytes(64))
+        signed_for = range(core.n) if forges else (host.number,)
+        for member in signed_for:
+            offer = VersionOffer(core.record.epoch, version, FAR_FUTURE_MS, member, bytes(64))
             sig = host.signer.sign(offer.signing_bytes(core.membership.scope))
             self._offers[member] = replace(offer, sig=sig)
-        if len(self._offers) >= self._random.choice((core.q, *[core.n] * 20)):
+        # Usually wait for the offers of all members. Now and then, try with those of a quorum.
+        needed = self._random.choice([core.q] + [core.n] * 20)
+        if len(self._offers) >= needed:
             offers = tuple(offer for _, offer in sorted(self._offers.items()))
             self._propose(VersionSwitch(core.record.protocol, 0, offers))
 
@@ -318,14 +362,14 @@ ATTACKS: Final[dict[str, Callable[[HostileSite], None]]] = {
     "escape-ban": HostileSite._escape_ban,
     "resist": HostileSite._resist,
     "frame-leader": HostileSite._frame_leader,
-    "flood": lambda site: site._send(site._own()),
-    "flood-learners": lambda site: site._swap(site._member(), is_learning=True),
-    "add-member": lambda site: site._swap(site._lists[site._name].members[0], site._member()),
-    "take-name": lambda site: site._swap(site._member(name=f"sim-{site._victim().site}-99999")),
-    "hide-key": lambda site: site._swap(
-        site._member(name=site._lists[site._name].members[0].member.name)
+    "flood": lambda site: site._send(site._own_order()),
+    "flood-learners": lambda site: site._replace_first_member(site._new_member(), is_learning=True),
+    "add-member": HostileSite._add_member,
+    "take-name": HostileSite._take_name,
+    "hide-key": HostileSite._hide_key,
+    "odd-address": lambda site: site._replace_first_member(
+        site._new_member(peer="user@host/path:1")
     ),
-    "odd-address": lambda site: site._swap(site._member(peer="user@host/path:1")),
     "raise-version": HostileSite._raise_version,
     "lower-version": lambda site: site._raise_version(CLUSTER_VERSION - 1),
     "forge-offers": lambda site: site._raise_version(forges=True),

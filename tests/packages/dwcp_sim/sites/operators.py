@@ -1,4 +1,4 @@
-"""The operators of the honest sites. They sign what their manifests ask for until it is so."""
+"""The operators of the honest sites. They sign orders until the cluster matches their manifests."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ from dwcp_sim.sites.wishes import Wishes
 
 VERSION_STEP: Final = 10
 """Leaves room for the versions of policies that only some sites want."""
-LAST_MS: Final = 200
-"""What is left of a withdrawn approval. A run is too short for all of its ten minutes."""
+WITHDRAWN_VALID_MS: Final = 200
+"""How long a withdrawn approval stays valid. A run is too short for the real ten minutes."""
 
 
 def site_member(site: str, number: int, signer: Signer, **fields: Any) -> SiteMember:
@@ -83,13 +83,15 @@ class Operators:
         self.admin = clients[0]
         self.signers = {self.admin.public_key: self.admin}
         self._expires_ms = 0
+
         self._manifests: dict[str, Manifest] = {}
         for number, owner in enumerate(scenario.sites.owners):
             manifest = self._manifests.setdefault(f"s{owner}", Manifest())
             manifest.members.append(site_member(f"s{owner}", number, members[number]))
-        sites = tuple(map(self._line, self._manifests))
+        sites = tuple(map(self._site_with_new_key, self._manifests))
         self.suspect = sites[scenario.sites.suspect]
         self.home = next(site.name for site in reversed(sites) if site != self.suspect)
+
         writers = tuple(self._manifests) if scenario.sites.is_contest else (self.home,)
         for name, client in zip(cycle(writers), clients):
             self._manifests[name].clients.append(site_client(name, client))
@@ -106,7 +108,7 @@ class Operators:
 
     def found(self) -> EpochRecord:
         """The genesis of a cluster that the sites found together."""
-        lists = [self._list(site, self.wanted) for site in self.wanted.sites]
+        lists = [self._signed_list(site, self.wanted) for site in self.wanted.sites]
         record = founding_record("sim", self.wanted, lists)
         # Real sites start with the oldest version. Here, only a scenario's updates may raise it.
         return replace(record, version=CLUSTER_VERSION)
@@ -127,20 +129,24 @@ class Operators:
             case "replace-key" if site is not None:
                 if site == self.suspect:  # its owner takes it back, with new machines
                     manifest.members = [self._new_member(name) for _ in manifest.members]
-                line = self._line(name)
-                self._want(sites=tuple(line if one == site else one for one in policy.sites))
+                rekeyed = self._site_with_new_key(name)
+                self._change_policy(
+                    sites=tuple(rekeyed if listed == site else listed for listed in policy.sites)
+                )
             case "change-mode":
-                is_near = policy.settings.modes.first == "Datacenter"
-                modes = ModePolicy(first="Internet" if is_near else "Datacenter")
-                self._want(encoded_settings=replace(policy.settings, modes=modes).encoded())
+                is_datacenter = policy.settings.modes.first == "Datacenter"
+                modes = ModePolicy(first="Internet" if is_datacenter else "Datacenter")
+                self._change_policy(
+                    encoded_settings=replace(policy.settings, modes=modes).encoded()
+                )
             case "evict" if self.suspect in policy.sites:
-                others = tuple(one for one in policy.sites if one != self.suspect)
-                is_uneven = any(one.members > 1 for one in others)
-                self._want(sites=others, allow_veto=True, allow_dominant_site=is_uneven)
+                others = tuple(listed for listed in policy.sites if listed != self.suspect)
+                is_uneven = any(listed.members > 1 for listed in others)
+                self._change_policy(sites=others, allow_veto=True, allow_dominant_site=is_uneven)
             case "add-site":
                 name = f"s{len(self._manifests)}"
                 self._manifests[name] = Manifest([self._new_member(name)], is_learning=True)
-                self._want(sites=(*policy.sites, self._line(name)))
+                self._change_policy(sites=(*policy.sites, self._site_with_new_key(name)))
 
     def approve_once(self, action: SiteAction, current: Policy, clock_ms: int) -> list[SitesOrder]:
         """Approve a policy that is withdrawn at once, that too few sites want, or that is wrong."""
@@ -148,6 +154,7 @@ class Operators:
         genesis = self.genesis
         version = current.version + VERSION_STEP + 1
         expires_ms = clock_ms + VALID_MS
+        # Change a setting that has no effect on the run, so that the policy is a new one.
         unreached = max(current.settings.keep_revisions, 10**9) + 1 + clock_ms
         settings = replace(current.settings, keep_revisions=unreached)
         policy = replace(current, version=version, encoded_settings=settings.encoded())
@@ -155,7 +162,8 @@ class Operators:
             case "withdraw" | "approve-by-some":
                 while sum(site.members for site in approving) >= quorum(current.size):
                     approving.pop()
-                expires_ms = clock_ms + LAST_MS if action == "withdraw" else expires_ms
+                if action == "withdraw":
+                    expires_ms = clock_ms + WITHDRAWN_VALID_MS
             case "approve-by-one":
                 approving = approving[:1]
             case "approve-elsewhere":
@@ -171,15 +179,17 @@ class Operators:
                 )
             case _:
                 return []
-        approvals = (self._approval(s, current, policy, expires_ms, genesis) for s in approving)
+        approvals = (
+            self._approval(site, current, policy, expires_ms, genesis) for site in approving
+        )
         return [SitesOrder(policy, tuple(approvals), ())]
 
-    def _line(self, name: str) -> Site:
+    def _site_with_new_key(self, name: str) -> Site:
         signer = self._new_key()
         self.signers[signer.public_key] = signer
         return Site(name, signer.public_key, f"{name}:7000", len(self._manifests[name].members))
 
-    def _want(self, **fields: Any) -> None:
+    def _change_policy(self, **fields: Any) -> None:
         self.wanted = replace(self.wanted, version=self.wanted.version + VERSION_STEP, **fields)
 
     # --- what operators do -----------------------------------------------------------------------
@@ -198,15 +208,16 @@ class Operators:
             return [self._handover(record)]
         current = sites.policy
         orders = [
-            SitesOrder(current, (), (self._list(s, current),)) for s in self._outdated(record)
+            SitesOrder(current, (), (self._signed_list(site, current),))
+            for site in self._outdated(record)
         ]
         if current != self.wanted:
             while self.wanted.version <= current.version:
-                self._want()
+                self._change_policy()
             step = (current, self.wanted, self._expires_ms, self.genesis)
             approvals = tuple(self._approval(site, *step) for site in self._honest(current))
             new = (site for site in self.wanted.sites if site not in current.sites)
-            lists = tuple(self._list(site, self.wanted) for site in new)
+            lists = tuple(self._signed_list(site, self.wanted) for site in new)
             orders.append(SitesOrder(self.wanted, approvals, lists))
         return orders
 
@@ -214,16 +225,21 @@ class Operators:
         return [site for site in policy.sites if site != self.suspect and site.key in self.signers]
 
     def _outdated(self, record: EpochRecord) -> list[Site]:
+        """The honest sites whose list in this record differs from their manifest."""
         sites = sites_of(record)
         assert sites is not None, "the first policy is in force"
-        lists = {one.site: Manifest(list(one.members), list(one.clients)) for one in sites.lists}
+        lists = {
+            listed.site: Manifest(list(listed.members), list(listed.clients))
+            for listed in sites.lists
+        }
         staying = (site for site in self._honest(sites.policy) if site in self.wanted.sites)
         return [site for site in staying if lists[site.name] != self._manifests[site.name]]
 
     def _handover(self, record: EpochRecord) -> SitesOrder:
+        """The admin's order that gives up its key in favor of the first policy."""
         founder = Site(self.home, self.admin.public_key, "")
         approval = self._approval(founder, None, self.wanted, self._expires_ms, self.genesis)
-        lists = tuple(self._list(site, self.wanted) for site in self.wanted.sites)
+        lists = tuple(self._signed_list(site, self.wanted) for site in self.wanted.sites)
         change = AdminChange(record.epoch + 1, NO_ADMIN, bytes(64), bytes(64))
         change = replace(change, sig=self.admin.sign(change.signing_bytes(self.genesis)))
         return SitesOrder(self.wanted, (approval,), lists, change)
@@ -240,7 +256,7 @@ class Operators:
         unsigned = Approval(site=site.name, current=old, policy=new, expires_ms=expires_ms)
         return unsigned.signed(genesis, self.signers[site.key])
 
-    def _list(self, site: Site, policy: Policy) -> SiteList:
+    def _signed_list(self, site: Site, policy: Policy) -> SiteList:
         manifest = self._manifests[site.name]
         listed = SiteList(
             site=site.name,

@@ -120,14 +120,16 @@ class SitesSimulation(Simulation):
 
     def _send(self, orders: list[SitesOrder]) -> None:
         self._wishes.published += orders
+        receivers = self._honest()[-1:] if self._plan.sends_once else self.all_hosts
         for order in orders:
-            for host in self._honest()[-1:] if self._plan.sends_once else self.all_hosts:
+            for host in receivers:
                 self.world.deliver(("client", host.name), 1000, host.order, order)
 
     def _missing(self) -> list[str]:
         record = self.admin.newest()
         missing = self.operators.missing(record)
-        if not self.scenario.faulty and all(h.supported > record.version for h in self._honest()):
+        are_all_updated = all(host.supported > record.version for host in self._honest())
+        if are_all_updated and not self.scenario.faulty:
             missing.append("the cluster version does not rise")
         return missing
 

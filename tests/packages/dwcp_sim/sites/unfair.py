@@ -47,5 +47,7 @@ class Favor(GoalLiar):
 
     def on_timer(self) -> None:
         """Order the oldest request of each site."""
-        for held in filter(None, self._held.values()):
-            self.feed(Submit(held.pop(next(iter(held)))))
+        for requests in self._held.values():
+            if requests:
+                oldest = next(iter(requests))
+                self.feed(Submit(requests.pop(oldest)))

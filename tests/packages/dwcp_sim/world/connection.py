@@ -21,8 +21,10 @@ class Connection:
         self._pair = pair
         self._deliver = deliver
         self.channel = Channel(lambda: None, lambda _count: None)
-        self._last_ms: dict[Pair, int] = {}
-        self._assembler = Assembler(partial(self._send, pair[::-1], self._confirmed, b""))
+        self._last_arrival_ms: dict[Pair, int] = {}
+        sender, receiver = pair
+        send_confirmation = partial(self._send, (receiver, sender), self._confirmed, b"")
+        self._assembler = Assembler(send_confirmation)
         self.is_open = True
         self.channel.connect(partial(self._send, pair, self._arrived))
 
@@ -39,8 +41,8 @@ class Connection:
     def _send(self, pair: Pair, action: Callable[[bytes], None], frame: bytes) -> None:
         world = self._world
         due_ms = world.now_ms + ceil(world.travel_ms(pair, len(frame) + HEADER_BYTES))
-        self._last_ms[pair] = max(due_ms, self._last_ms.get(pair, 0))
-        world.at(self._last_ms[pair], action, frame)
+        self._last_arrival_ms[pair] = max(due_ms, self._last_arrival_ms.get(pair, 0))
+        world.at(self._last_arrival_ms[pair], action, frame)
 
     def _arrived(self, frame: bytes) -> None:
         if self.is_open and (whole := self._assembler.take(frame, self._world.now_ms)):

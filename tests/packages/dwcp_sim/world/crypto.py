@@ -93,7 +93,9 @@ def genesis_of(
         epoch=0,
         protocol=protocol,
         trust="Byzantine",
-        members=tuple(member_of(me, one.public_key, cluster) for me, one in enumerate(signers)),
+        members=tuple(
+            member_of(me, signer.public_key, cluster) for me, signer in enumerate(signers)
+        ),
         clients=(ClientIdentity("client", client, ALL_RIGHTS),),
         admin=client,
         encoded_settings=settings.encoded(),

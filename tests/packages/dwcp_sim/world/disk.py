@@ -15,7 +15,7 @@ from dwcp_replica.consensus.effects import Record
 from dwcp_replica.durable import segment
 from dwcp_sim.world.network import World
 
-SPIKE: Final = 0.03
+SLOW_WRITES_SHARE: Final = 0.03
 """The share of writes that take ten times as long."""
 
 _HEADER: Final = segment.SegmentHeader(1, 1, bytes(segment.BINDING_BYTES), b"a simulated salt")
@@ -30,22 +30,26 @@ def _written(count: int) -> bytearray:
 
 
 def _torn(count: int, whole: int, random: Random) -> bytearray:
-    """The first `whole` records reached the disk, the next did not, and any later sectors did."""
+    """A segment after a crash during a write.
+
+    The first `whole` records are intact, and the next one is lost. Each later sector may or may not
+    have reached the disk.
+    """
     data = _written(count)
-    size = segment.SECTOR_BYTES
-    first = segment.HEADER_BYTES + whole * _RECORD_BYTES
-    for start in range(first - first % size, len(data), size):
-        if start <= first or random.random() < 0.5:
-            lost = slice(max(start, first), start + size)
+    sector_bytes = segment.SECTOR_BYTES
+    tear_offset = segment.HEADER_BYTES + whole * _RECORD_BYTES
+    for start in range(tear_offset - tear_offset % sector_bytes, len(data), sector_bytes):
+        if start <= tear_offset or random.random() < 0.5:
+            lost = slice(max(start, tear_offset), start + sector_bytes)
             data[lost] = bytes(len(data[lost]))
-    return data[: random.randint(first, len(data))]
+    return data[: random.randint(tear_offset, len(data))]
 
 
 class Disk:
     """The log of one member."""
 
     def __init__(
-        self, world: World, random: Random, sync_ms: int, keep: Callable[[Record], None]
+        self, world: World, random: Random, sync_ms: int, on_durable: Callable[[Record], None]
     ) -> None:
         self.records: list[Record] = []
         self.busy = False
@@ -55,12 +59,12 @@ class Disk:
         self._world = world
         self._random = random
         self._sync_ms = sync_ms
-        self._keep = keep
+        self._on_durable = on_durable
         self.read_only = False
         self._full = False
         self._writing: list[Record] = []
         self._replacement: list[Record] = []
-        self._parked: Callable[[], None] | None = None
+        self._waiting_for_space: Callable[[], None] | None = None
         self._incarnation = 0
 
     def write(
@@ -79,7 +83,7 @@ class Disk:
         self._replacement = replacement or []
         self._writing = records
         if self._full:
-            self._parked = done
+            self._waiting_for_space = done
         else:
             self._begin(done)
 
@@ -90,9 +94,9 @@ class Disk:
     def free(self) -> None:
         """The disk has free space again."""
         self._full = False
-        if self._parked is not None:
-            done = self._parked
-            self._parked = None
+        if self._waiting_for_space is not None:
+            done = self._waiting_for_space
+            self._waiting_for_space = None
             self._begin(done)
 
     def crash(self) -> None:
@@ -100,26 +104,27 @@ class Disk:
 
         Of the records being written, the first few may be on disk, or none.
         """
-        writing = len(self._writing) + len(self._replacement)
-        torn = self._random.randint(0, writing) if self._random.random() < 0.5 else 0
-        if self._parked is None:
-            torn = self._recover(_torn(writing, torn, Random(self._world.now_ms)))
-            self._store(self._writing[:torn])
-            self._store_replacement(self._replacement[: max(0, torn - len(self._writing))])
+        in_flight = len(self._writing) + len(self._replacement)
+        survivors = self._random.randint(0, in_flight) if self._random.random() < 0.5 else 0
+        if self._waiting_for_space is None:
+            survivors = self._recover(_torn(in_flight, survivors, Random(self._world.now_ms)))
+            self._store(self._writing[:survivors])
+            self._store_replacement(self._replacement[: max(0, survivors - len(self._writing))])
         self._incarnation += 1
         self.busy = False
         self._writing = []
         self._replacement = []
-        self._parked = None
+        self._waiting_for_space = None
 
     def damage(self, *, tail: bool) -> None:
         """Damage a record. This is noticed at the next start. An empty log is not changed."""
         if not self.records:
             return
-        at = len(self.records) - 1 if tail else self._random.randrange(len(self.records))
+        index = len(self.records) - 1 if tail else self._random.randrange(len(self.records))
+        # Damage counts as being in the middle of the log if an intact record follows it.
         data = _written(1 if tail else 2)
         data[segment.HEADER_BYTES + self._world.now_ms % _RECORD_BYTES] ^= 1
-        del self.records[at + self._recover(data) :]
+        del self.records[index + self._recover(data) :]
 
     def _recover(self, data: bytearray) -> int:
         """Read a segment whose sync mark is lost. Returns the number of records that are left."""
@@ -130,9 +135,11 @@ class Disk:
         return len(scan.payloads)
 
     def _begin(self, done: Callable[[], None]) -> None:
-        delay = self._sync_ms * 10 if self._random.random() < SPIKE else self._sync_ms
-        self.busy_ms += delay
-        self._world.after(delay, self._finish, self._incarnation, done)
+        delay_ms = (
+            self._sync_ms * 10 if self._random.random() < SLOW_WRITES_SHARE else self._sync_ms
+        )
+        self.busy_ms += delay_ms
+        self._world.after(delay_ms, self._finish, self._incarnation, done)
 
     def _finish(self, incarnation: int, done: Callable[[], None]) -> None:
         if incarnation != self._incarnation:
@@ -156,4 +163,4 @@ class Disk:
             return
         self.records += records
         for record in records:
-            self._keep(record)
+            self._on_durable(record)

@@ -62,22 +62,22 @@ class Liar:
         self.random = context.random
         self.n = len(context.genesis.members)
         self.number: int | None = context.me
-        self.others = [m for m in range(self.n) if m != context.me]
+        self.others = [member for member in range(self.n) if member != context.me]
         self.scope = scope_of(context.genesis, context.genesis)
         self.timeout_ms = context.genesis.settings.request_timeout_ms
         self.record = context.genesis
-        self._say: Callable[[Outbound], None]
+        self._transmit: Callable[[Outbound], None]
         self.feed: Callable[[Input], None]
         self._world: World
 
     # --- called by the host --------------------------------------------------------------------
 
     def join(
-        self, say: Callable[[Outbound], None], feed: Callable[[Input], None], world: World
+        self, transmit: Callable[[Outbound], None], feed: Callable[[Input], None], world: World
     ) -> None:
         """Get access to the network, and to the inputs of this member's engine."""
         self.feed = feed
-        self._say = say
+        self._transmit = transmit
         self._world = world
         if self.timer_every_ms:
             world.after(self.timer_every_ms, self._tick_timer)
@@ -149,11 +149,22 @@ class Liar:
 
     def send_to(self, to: int, message: PeerMessage) -> None:
         """Send a message to one member."""
-        self._say(Outbound(to, message))
+        self._transmit(Outbound(to, message))
 
     def broadcast(self, message: PeerMessage) -> None:
         """Send a message to all members."""
-        self._say(Outbound(EVERYONE, message))
+        self._transmit(Outbound(EVERYONE, message))
+
+    def receivers(self, out: Outbound) -> list[int]:
+        """The members for which a message is meant."""
+        return self.others if out.to == EVERYONE else [out.to]
+
+    def split(self, first: PeerMessage, second: PeerMessage) -> list[Outbound]:
+        """Address one message to half of the other members, and the second one to the rest."""
+        half = len(self.others) // 2
+        outbound = [Outbound(member, first) for member in self.others[half:]]
+        outbound += [Outbound(member, second) for member in self.others[:half]]
+        return outbound
 
     def leads(self, term: int) -> bool:
         """True if this member leads `term`, so that its signature counts on headers."""

@@ -65,10 +65,9 @@ class MemoryView:
 
     def records_in(self, range_: StateRange) -> Iterator[tuple[bytes, bytes]]:
         """See View."""
-        keys = self._keys
-        high = range_.high
-        stop = None if high is None else bisect_left(keys, high)
-        return ((key, self.records[key]) for key in keys[bisect_left(keys, range_.low) : stop])
+        start = bisect_left(self._keys, range_.low)
+        stop = None if range_.high is None else bisect_left(self._keys, range_.high)
+        return ((key, self.records[key]) for key in self._keys[start:stop])
 
     def close(self) -> None:
         """See View."""

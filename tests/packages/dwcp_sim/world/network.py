@@ -48,7 +48,9 @@ class World:
     link: Link = field(default_factory=Link)
     links: dict[Pair, Link] = field(default_factory=dict)
     slow: dict[str, int] = field(default_factory=dict)
+    """The extra delay of all messages, in ms, by sender."""
     lost_kinds: set[tuple[str, str]] = field(default_factory=set)
+    """All messages with this (sender, name of the message type) are lost."""
     narrow: bool = False
     """Whether members talk over ordered connections with flow control (connection.py)."""
     connected: bool = False
@@ -59,6 +61,7 @@ class World:
     """Objects that hang, and until when. Calls to them are postponed."""
     _cut: dict[Pair, int] = field(default_factory=dict)
     _queue: list[tuple[int, int, Action, tuple[Any, ...]]] = field(default_factory=list)
+    """A heap of (time, order of planning, action, arguments)."""
     _order: int = 0
 
     # --- time --------------------------------------------------------------------------------
@@ -78,20 +81,26 @@ class World:
 
         Nothing more happens after `steps_max` steps.
         """
-        queue = self._queue
-        while queue and queue[0][0] <= until_ms and self.steps < self.steps_max:
+        while self._has_event_by(until_ms) and self.steps < self.steps_max:
             if done():
                 return True
-            self.now_ms, _, action, args = heapq.heappop(queue)
+            self.now_ms, _, action, args = heapq.heappop(self._queue)
             self.steps += 1
-            if self.hung and self.hung.get(getattr(action, "__self__", None), 0) > self.now_ms:
-                self.at(self.hung[action.__self__], action, *args)  # type: ignore[attr-defined]
+            hangs_until_ms = self.hung.get(getattr(action, "__self__", None), 0) if self.hung else 0
+            if hangs_until_ms > self.now_ms:
+                self.at(hangs_until_ms, action, *args)
                 continue
             action(*args)
         if not done():
             self.now_ms = max(self.now_ms, until_ms)
             return False
         return True
+
+    def _has_event_by(self, time_ms: int) -> bool:
+        if not self._queue:
+            return False
+        next_ms, _, _, _ = self._queue[0]
+        return next_ms <= time_ms
 
     # --- the network -------------------------------------------------------------------------
 
@@ -119,36 +128,38 @@ class World:
         self._cut.clear()
         self.narrow = False
 
-    def rtt_ms(self, one: str, other: str) -> int:
+    def rtt_ms(self, source: str, target: str) -> int:
         """The mean round trip between two machines."""
-        there, back = (self.links.get(pair, self.link) for pair in ((one, other), (other, one)))
+        there = self.links.get((source, target), self.link)
+        back = self.links.get((target, source), self.link)
         return sum(link.delay_ms_min + link.delay_ms_max for link in (there, back)) // 2
 
-    def deliver(self, pair: Pair, size: int, action: Action, *args: object) -> None:
+    def deliver(self, pair: Pair, size_bytes: int, action: Action, *args: object) -> None:
         """Send a message.
 
         It can be lost, delayed, duplicated, overtaken, or wait for a busy link.
         """
         link = self.links.get(pair, self.link)
-        chance = self.random.random
         if self.loses(pair):
             return
-        copies = 2 if link.duplicate and chance() < link.duplicate else 1
+        copies = 2 if link.duplicate and self.random.random() < link.duplicate else 1
         for _ in range(copies):
-            self.after(int(self.travel_ms(pair, size)), action, *args)
+            self.after(int(self.travel_ms(pair, size_bytes)), action, *args)
 
     def loses(self, pair: Pair) -> bool:
         """Decide whether the next message in this direction is lost."""
         drop = self.links.get(pair, self.link).drop
         return pair in self._cut or bool(drop and self.random.random() < drop)
 
-    def travel_ms(self, pair: Pair, size: int) -> float:
+    def travel_ms(self, pair: Pair, size_bytes: int) -> float:
         """Occupy the link with a message, and return the time until the message arrives."""
         link = self.links.get(pair, self.link)
-        spread = link.delay_ms_max - link.delay_ms_min + 1
-        delay = link.delay_ms_min + int(self.random.random() * spread) + self.slow.get(pair[0], 0)
-        link.carried_bytes += size
+        spread_ms = link.delay_ms_max - link.delay_ms_min + 1
+        jitter_ms = int(self.random.random() * spread_ms)
+        sender, _ = pair
+        delay_ms = link.delay_ms_min + jitter_ms + self.slow.get(sender, 0)
+        link.carried_bytes += size_bytes
         if not link.bytes_per_ms:
-            return delay
-        link.free_ms = max(link.free_ms, self.now_ms) + size / link.bytes_per_ms
-        return delay + link.free_ms - self.now_ms
+            return delay_ms
+        link.free_ms = max(link.free_ms, self.now_ms) + size_bytes / link.bytes_per_ms
+        return delay_ms + link.free_ms - self.now_ms

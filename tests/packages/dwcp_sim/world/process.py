@@ -30,6 +30,7 @@ class Process:
     """A member's process from its start to its end."""
 
     def __init__(self, rng: Random) -> None:
+        # A copy, so that these draws do not shift those of the disk.
         self._rng = Random()
         self._rng.setstate(rng.getstate())
         self._clock = ListeningClock()

@@ -22,19 +22,19 @@ PAGE_BYTES_MAX: Final = 1024
 PAGE_EVENTS_MAX: Final = 8
 
 
-def _chosen(host: Host, query: Query) -> QueryReply:
+def _honest_or_false_reply(host: Host, query: Query) -> QueryReply:
     operations = decode_query_body(query.body).operations
     reply = _read(host, query, operations)
     if host.liar is None:
         return reply
-    back = min(host.store.revision - 1, 3)
-    old = max(host.store.revision - host.world.now_ms % (back + 1), 1)
-    earlier = tuple(
-        msgspec.structs.replace(one, revision=old)
-        for one in operations
-        if isinstance(one, RangeRequest | PageRequest)
+    lag_max = min(host.store.revision - 1, 3)
+    old_revision = max(host.store.revision - host.world.now_ms % (lag_max + 1), 1)
+    old_reads = tuple(
+        msgspec.structs.replace(operation, revision=old_revision)
+        for operation in operations
+        if isinstance(operation, RangeRequest | PageRequest)
     )
-    older = msgspec.structs.replace(_read(host, query, earlier), revision=old)
+    older = msgspec.structs.replace(_read(host, query, old_reads), revision=old_revision)
     return host.liar.query_reply(reply, older)
 
 
@@ -83,7 +83,7 @@ class MemberReads:
     def reply_to(self, query: Query) -> QueryReply:
         """Create a signed answer. A liar can also choose an older one."""
         host = self._host
-        reply = _chosen(host, query)
+        reply = _honest_or_false_reply(host, query)
         sig = host.signer.sign(query_reply_signing_bytes(host.scope, reply))
         if len(reply.results) > SMALL_RESULTS_BYTES and (query.hash_only or not host.sends_data):
             reply = reply.without_results()
@@ -108,22 +108,23 @@ class MemberReads:
             return
         for client, (pull, answer) in list(self._waiting.items()):
             keys = host.store.key_store.keys
-            seen = read_page(keys, pull, bytes_max=PAGE_BYTES_MAX, events_max=PAGE_EVENTS_MAX)
-            if not needs_answer(pull, seen) or not (pull.hash_only or host.sends_data):
+            found = read_page(keys, pull, bytes_max=PAGE_BYTES_MAX, events_max=PAGE_EVENTS_MAX)
+            if not needs_answer(pull, found) or not (pull.hash_only or host.sends_data):
                 continue
-            if seen.upto[1] < LAST and not seen.compact_revision:
+            _, event_number = found.upto
+            if event_number < LAST and not found.compact_revision:
                 sometimes("a watch was answered in several pages")
             del self._waiting[client]
-            events = seen.events
+            events = found.events
             if pull.hash_only:
                 events = hashed_events(events)
             elif host.liar is not None:
                 events = host.liar.events(events)
             page = Page(
                 pull.digest(),
-                seen.upto,
+                found.upto,
                 encode_events(events),
-                seen.compact_revision,
+                found.compact_revision,
                 host.record.epoch,
                 host.number,
                 bytes(64),
