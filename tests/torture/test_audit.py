@@ -36,17 +36,23 @@ class Cluster(local.LocalCluster):
 async def write(client: Client, name: str, stop: asyncio.Event) -> list[Written]:
     """Returns the revision, operation, key and outcome of each acknowledged write."""
     written: list[Written] = []
-    for number in itertools.takewhile(lambda _: not stop.is_set(), itertools.count()):
+    for number in itertools.count():
+        if stop.is_set():
+            break
         key = f"{name}/{number}"
-        other = f"shared/{number % 3}"
+        shared_key = f"shared/{number % 3}"
         lease = await client.lease_grant(3600, **PATIENT)
         put = await client.put(key, "v", lease=lease.id, **PATIENT)
         written.append((put.revision, "put", key, "ok"))
-        txn = await client.txn(when=[Key(other).version == 0], then=[Put(other, "v")], **PATIENT)
+        txn = await client.txn(
+            when=[Key(shared_key).version == 0], then=[Put(shared_key, "v")], **PATIENT
+        )
         if txn.succeeded:
-            written.append((txn.revision, "put", other, "ok"))
-        gone = await client.delete(other, **PATIENT)
-        written.append((gone.revision, "delete", other, "ok" if gone.deleted else "no_change"))
+            written.append((txn.revision, "put", shared_key, "ok"))
+        deletion = await client.delete(shared_key, **PATIENT)
+        written.append(
+            (deletion.revision, "delete", shared_key, "ok" if deletion.deleted else "no_change")
+        )
         revoked = await client.lease_revoke(lease.id, **PATIENT)
         written.append((revoked.revision, "lease_revoke", key, "ok"))
         await asyncio.sleep(0.1)  # leaves the processor to the members
@@ -67,28 +73,38 @@ async def test_the_audit_matches_the_acknowledged_writes(
     stop = asyncio.Event()
     tally = Tally()
     location = Location(str(tmp_path / "history"), None)
+
     try:
         await cluster.start()
         async with (
-            Client.from_directory(tmp_path) as one,
-            Client.from_directory(tmp_path) as two,
+            Client.from_directory(tmp_path) as first,
+            Client.from_directory(tmp_path) as second,
             asyncio.TaskGroup() as group,
         ):
-            tasks = [group.create_task(write((one, two)[n % 2], f"w{n}", stop)) for n in range(6)]
+            tasks = [
+                group.create_task(write(client, f"w{number}", stop))
+                for number, client in enumerate([first, second] * 3)
+            ]
             schedule = Schedule(cluster, Random(1), tally, print)
             while any(tally.counts.get(name, 0) < times for name, times in FAULTS.items()):
                 await schedule.run(time.monotonic() + 0.1)
-                await Archiver(location).run(one)
+                await Archiver(location).run(first)
             stop.set()
-            assert one.liars or two.liars
+            assert first.liars or second.liars
+
         words = ["audit", location.url, "--data", str(tmp_path), "-o", "json"]
-        done = await asyncio.to_thread(CliRunner().invoke, dwcp, words, catch_exceptions=False)
+        audit = await asyncio.to_thread(CliRunner().invoke, dwcp, words, catch_exceptions=False)
         assert not await cluster.unplanned()
     finally:
         cluster.stop()
-    assert done.exit_code == 0, done.output
-    rows = [json.loads(line) for line in done.stdout.splitlines()]
-    listed = [(r["revision"], r["operation"], r["key"], r["outcome"]) for r in rows if r.get("key")]
+
+    assert audit.exit_code == 0, audit.output
+    rows = [json.loads(line) for line in audit.stdout.splitlines()]
+    listed = [
+        (row["revision"], row["operation"], row["key"], row["outcome"])
+        for row in rows
+        if row.get("key")
+    ]
     written = [row for task in tasks for row in task.result()]
     print(f"{len(written)} writes during {tally.counts}")
     assert len(written) > 100

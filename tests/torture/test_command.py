@@ -21,7 +21,7 @@ COMMAND = [sys.executable, "-c", "from dwcp_cli import main; main()", "torture"]
 @pytest.mark.slow
 @pytest.mark.liars
 def test_a_short_run_passes_and_leaves_nothing_behind(tmp_path: Path) -> None:
-    done = subprocess.run(
+    process = subprocess.run(
         [*COMMAND, "--minutes", "0.5", "--seed", "19", "--output", "json"],
         capture_output=True,
         text=True,
@@ -29,13 +29,14 @@ def test_a_short_run_passes_and_leaves_nothing_behind(tmp_path: Path) -> None:
         check=False,
         env={**os.environ, "TMPDIR": str(tmp_path)},
     )
-    assert done.returncode == 0, done.stdout + done.stderr
-    result = json.loads(done.stdout)
+
+    assert process.returncode == 0, process.stdout + process.stderr
+    result = json.loads(process.stdout)
     assert result["passed"]
     assert sum(fault["times"] for fault in result["faults"]) >= 3
     pauses_ms = [fault["longestPauseMs"] for fault in result["faults"]]
     assert pauses_ms.count(None) == 1, "nobody writes during the last act"
-    assert min(result["counts"][what] for what in ("writes", "reads", "events")) > 100
+    assert min(result["counts"][kind] for kind in ("writes", "reads", "events")) > 100
     assert result["counts"]["edits"] > 20
     assert list(tmp_path.iterdir()) == []
     assert left_running(tmp_path) == []
@@ -51,7 +52,7 @@ def test_ctrl_c_stops_everything(tmp_path: Path) -> None:
     assert process.stderr is not None
     next(line for line in process.stderr if " writes" in line)
     process.send_signal(signal.SIGINT)
-    errors = process.communicate(timeout=60)[1]
+    _, errors = process.communicate(timeout=60)
     assert process.returncode == 130, errors
     assert "Traceback" not in errors
     assert left_running(tmp_path) == []

@@ -54,11 +54,11 @@ def run_demo(
 @pytest.mark.parametrize("program", [MAIN, SLOW_TO_RECONNECT], ids=["plain", "slow client"])
 @pytest.mark.liars
 def test_the_demo_passes_its_checks_and_leaves_nothing_behind(tmp_path: Path, program: str) -> None:
-    began = time.monotonic()
-    done = run_demo(tmp_path, program=program)
-    assert done.returncode == 0, done.stdout + done.stderr
-    record_speed(time.monotonic() - began, "seconds for the demo")
-    for shown in (
+    began_s = time.monotonic()
+    demo = run_demo(tmp_path, program=program)
+    assert demo.returncode == 0, demo.stdout + demo.stderr
+    record_speed(time.monotonic() - began_s, "seconds for the demo")
+    for phrase in (
         "agree by Raft",
         "now agree by PBFT",
         "We kill the leader",
@@ -72,8 +72,8 @@ def test_the_demo_passes_its_checks_and_leaves_nothing_behind(tmp_path: Path, pr
         "confirmed writes was lost, and none of",
         "All checks passed",
     ):
-        assert done.stdout.count(shown) == 1, done.stdout
-    assert " up -f " in done.stdout.splitlines()[-1]
+        assert demo.stdout.count(phrase) == 1, demo.stdout
+    assert " up -f " in demo.stdout.splitlines()[-1]
     assert list(tmp_path.iterdir()) == []
     assert left_running(tmp_path) == []
 
@@ -84,11 +84,11 @@ def test_a_failing_demo_says_how_to_repeat_it_and_ends_with_the_reason(tmp_path:
     manifest.write_text((ROOT / "examples/quickstart.yaml").read_text().replace("4", "14"))
     temporary = tmp_path / "t"
     temporary.mkdir()
-    done = run_demo(temporary, "--file", str(manifest))
-    assert done.returncode == 1
+    demo = run_demo(temporary, "--file", str(manifest))
+    assert demo.returncode == 1
     assert (
         "spec.replicas=14 is not possible with Byzantine trust: use 4 to 13"
-        in done.stderr.splitlines()[-1]
+        in demo.stderr.splitlines()[-1]
     )
-    assert f"Repeat it: dwcp demo --file '{manifest}'" in done.stderr
+    assert f"Repeat it: dwcp demo --file '{manifest}'" in demo.stderr
     assert list(temporary.iterdir()) == []

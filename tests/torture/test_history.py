@@ -18,34 +18,37 @@ def history(dice: Random, operations: int = 200) -> tuple[list[Operation], list[
     calls: list[Operation] = []
     events: list[WatchEvent] = []
     state: dict[str, WatchEvent] = {}
-    for at in range(operations):
+    for index in range(operations):
         key = dice.choice("ab")
         kind = dice.choice(["get", "put", "swap"])
-        now = state.get(key)
-        value = now.value if now is not None else None
-        call = Operation("get", key, 10 * at - 15, 10 * at + 15, value, revision=_revision(now))
+        current = state.get(key)
+        value = current.value if current is not None else None
+        called_us = 10 * index - 15
+        returned_us = 10 * index + 15
+        call = Operation("get", key, called_us, returned_us, value, revision=_revision(current))
         if kind == "swap" and dice.random() < 0.3:
             call = msgspec.structs.replace(call, kind="failed-swap", expected="another")
         elif kind != "get":
             answered = dice.random() < 0.9
             if answered or dice.random() < 0.5:
-                state[key] = WatchEvent(key, at + 1, (now.version if now else 0) + 1, str(at))
+                version = current.version + 1 if current else 1
+                state[key] = WatchEvent(key, index + 1, version, str(index))
                 events.append(state[key])
             call = Operation(
                 "swap" if kind == "swap" and value is not None else "put",
                 key,
-                10 * at - 15,
-                10 * at + 15 if answered else None,
-                str(at),
+                called_us,
+                returned_us if answered else None,
+                str(index),
                 expected=value if kind == "swap" else None,
-                revision=at + 1 if answered else 0,
+                revision=index + 1 if answered else 0,
             )
         calls.append(call)
     return calls, events
 
 
-def _revision(now: WatchEvent | None) -> int:
-    return 0 if now is None else now.revision
+def _revision(current: WatchEvent | None) -> int:
+    return 0 if current is None else current.revision
 
 
 def test_a_correct_store_passes() -> None:
@@ -59,8 +62,8 @@ def test_a_stale_read_is_caught() -> None:
     calls, _ = history(Random(1))
     writes = [call for call in calls if call.kind == "put" and call.returned_us and call.key == "a"]
     old = writes[0]
-    last = calls[-1].called_us + 100
-    stale = Operation("get", "a", last, last + 1, old.value, revision=old.revision)
+    later_us = calls[-1].called_us + 100
+    stale = Operation("get", "a", later_us, later_us + 1, old.value, revision=old.revision)
     (fault,) = stale_reads([*calls, stale])
     assert fault.startswith("a: no order of its")
 
@@ -98,7 +101,7 @@ def test_an_unanswered_write_may_appear_late_but_not_disappear_again() -> None:
 
 def test_many_unanswered_writes_do_not_make_the_search_slow() -> None:
     """Each could be at any position. The search ends only if it skips the unobserved ones."""
-    unanswered = [Operation("put", "a", at, None, f"lost {at}") for at in range(200)]
+    unanswered = [Operation("put", "a", index, None, f"lost {index}") for index in range(200)]
     first = Operation("put", "a", 300, 301, "first", revision=1)
     stale = Operation("get", "a", 302, 303)
     assert stale_reads([*unanswered, first, stale]) != []
@@ -106,20 +109,24 @@ def test_many_unanswered_writes_do_not_make_the_search_slow() -> None:
 
 def test_a_missing_event_is_caught() -> None:
     calls, events = history(Random(2))
-    for at in range(len(events)):
-        assert watch_faults(calls, events[:at] + events[at + 1 :]) != [], f"event {at} is missing"
+    for index in range(len(events)):
+        assert watch_faults(calls, events[:index] + events[index + 1 :]) != [], (
+            f"event {index} is missing"
+        )
 
 
 def test_a_repeated_event_is_caught() -> None:
     calls, events = history(Random(3))
-    for at in range(len(events)):
-        assert watch_faults(calls, events[: at + 1] + events[at:]) != [], f"event {at} came twice"
+    for index in range(len(events)):
+        assert watch_faults(calls, events[: index + 1] + events[index:]) != [], (
+            f"event {index} came twice"
+        )
 
 
 def test_events_out_of_order_are_caught() -> None:
     calls, events = history(Random(4))
-    for at in range(1, len(events)):
-        swapped = [*events[: at - 1], events[at], events[at - 1], *events[at + 1 :]]
+    for index in range(1, len(events)):
+        swapped = [*events[: index - 1], events[index], events[index - 1], *events[index + 1 :]]
         assert any("went back" in fault for fault in watch_faults(calls, swapped))
 
 

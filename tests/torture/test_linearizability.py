@@ -16,6 +16,7 @@ from dwcp_torture.linearizability import Operation, Step, UndecidedError, key_st
 
 
 def cas_step(state: Hashable, action: Any) -> tuple[bool, Hashable]:
+    """A register with read, write and compare-and-swap."""
     kind, value, answer = action
     if kind == "read":
         return answer == state, state
@@ -24,10 +25,13 @@ def cas_step(state: Hashable, action: Any) -> tuple[bool, Hashable]:
     expected, new = value
     if answer == "unknown":
         return True, new if state == expected else state
-    return (state == expected) == (answer == "ok"), new if answer == "ok" else state
+    if answer == "ok":
+        return state == expected, new
+    return state != expected, state
 
 
 def append_step(state: Hashable, action: Any) -> tuple[bool, Hashable]:
+    """A string with get, put and append."""
     kind, value, answer = action
     assert isinstance(state, str)
     if kind == "get":
@@ -40,21 +44,21 @@ def operations(lines: list[dict[str, Any]]) -> dict[Hashable, list[Operation]]:
     open_calls: dict[int, tuple[int, dict[str, Any]]] = {}
     by_key: dict[Hashable, list[Operation]] = defaultdict(list)
 
-    def close(process: int, at: int | None, answer: str, value: Any) -> None:
+    def close(process: int, time: int | None, answer: str, value: Any) -> None:
         called, call = open_calls.pop(process)
-        given = tuple(call["value"]) if isinstance(call["value"], list) else call["value"]
-        shown = value if call["f"] in ("read", "get") else answer
+        argument = tuple(call["value"]) if isinstance(call["value"], list) else call["value"]
+        result = value if call["f"] in ("read", "get") else answer
         if call["f"] in ("read", "get") and answer != "ok":
             return  # a read that gives no information
-        by_key[call.get("key")].append(Operation(called, at, (call["f"], given, shown)))
+        by_key[call.get("key")].append(Operation(called, time, (call["f"], argument, result)))
 
-    for at, line in enumerate(lines):
+    for time, line in enumerate(lines):
         if line["type"] == "invoke":
-            open_calls[line["process"]] = (at, line)
+            open_calls[line["process"]] = (time, line)
         elif line["type"] == "info":
             close(line["process"], None, "unknown", None)
         else:
-            close(line["process"], at, line["type"], line["value"])
+            close(line["process"], time, line["type"], line["value"])
     for process in list(open_calls):
         close(process, None, "unknown", None)
     return by_key
@@ -86,22 +90,24 @@ def brute_force(calls: list[Operation]) -> bool:
     for order in permutations(calls):
         times_fit = all(
             not (late.returned is not None and late.returned < early.called)
-            for at, early in enumerate(order)
-            for late in order[at + 1 :]
+            for position, early in enumerate(order)
+            for late in order[position + 1 :]
         )
+        if not times_fit:
+            continue
         state: Hashable = None
-        fits = True
-        for call in order if times_fit else ():
-            good, state = key_step(state, call.action)
-            fits = fits and good
-        if times_fit and fits:
+        for call in order:
+            fits, state = key_step(state, call.action)
+            if not fits:
+                break
+        else:
             return True
     return False
 
 
 def test_the_search_agrees_with_trying_every_order() -> None:
     dice = Random(5)
-    seen = {True: 0, False: 0}
+    verdicts = {True: 0, False: 0}
     for _ in range(600):
         calls = []
         for number in range(dice.randint(1, 5)):
@@ -112,8 +118,8 @@ def test_the_search_agrees_with_trying_every_order() -> None:
             calls.append(Operation(called, called + dice.randint(0, 5), action))
         expected = brute_force(calls)
         assert linearizable(calls, key_step, None) == expected, calls
-        seen[expected] += 1
-    assert min(seen.values()) > 50, "both verdicts must occur"
+        verdicts[expected] += 1
+    assert min(verdicts.values()) > 50, "both verdicts must occur"
 
 
 def test_an_unanswered_write_may_or_may_not_have_happened() -> None:

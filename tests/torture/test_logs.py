@@ -64,11 +64,13 @@ def test_critical_messages_are_reported_once_also_across_a_rotation(tmp_path: Pa
 def test_an_unexpected_error_is_reported_unless_we_caused_it(tmp_path: Path) -> None:
     logs = Logs(Layout(tmp_path))
     path = Layout(tmp_path).log("m-0")
-    ours = record("error", "background-failure", exception="OSError: [Errno 27] File too large")
+    disk_full = record(
+        "error", "background-failure", exception="OSError: [Errno 27] File too large"
+    )
     cut = record("error", "request", exception="ClientConnectionResetError: closing transport")
-    theirs = record("error", "background-failure", exception="ValueError: negative")
-    add(path, ours, cut, theirs, record("error", "disk-full"), "Traceback", "5")
-    assert logs.unplanned() == [theirs]
+    unexpected = record("error", "background-failure", exception="ValueError: negative")
+    add(path, disk_full, cut, unexpected, record("error", "disk-full"), "Traceback", "5")
+    assert logs.unplanned() == [unexpected]
 
 
 def test_a_damaged_log_is_reported_unless_we_damaged_it(tmp_path: Path) -> None:
@@ -84,6 +86,7 @@ def test_a_damaged_log_is_reported_unless_we_damaged_it(tmp_path: Path) -> None:
 @pytest.mark.liars
 @pytest.mark.parametrize("event", ["byzantine-evidence", "state-source-lied"])
 def test_an_accusation_is_reported_unless_the_member_lies(tmp_path: Path, event: str) -> None:
-    right, wrong = (record("warning", event, member=name) for name in ("m-1", "m-2"))
+    right = record("warning", event, member="m-1")
+    wrong = record("warning", event, member="m-2")
     add(Layout(tmp_path).log("m-0"), right, wrong)
     assert Logs(Layout(tmp_path)).unplanned({"m-1"}) == [wrong]

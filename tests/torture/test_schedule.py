@@ -84,18 +84,24 @@ async def test_no_more_members_are_broken_than_are_tolerated() -> None:
 
 
 async def test_a_seed_repeats_its_faults_and_draws_each_kind_early() -> None:
-    first, again, other = [(await play(seed, 50))[0].injected for seed in (1, 1, 2)]
-    assert first == again != other
-    assert len({kind for kind, _ in first[:6]}) == 4
+    first, _ = await play(seed=1, turns=50)
+    repeated, _ = await play(seed=1, turns=50)
+    different, _ = await play(seed=2, turns=50)
+    assert first.injected == repeated.injected
+    assert repeated.injected != different.injected
+    assert len({kind for kind, _ in first.injected[:6]}) == 4
 
 
 def test_a_pause_is_attributed_to_the_faults_that_overlap_it() -> None:
     tally = Tally()
     early = tally.begin("damaged", "m-0")
-    early.ended_s = early.began_s = early.began_s - 60
+    early.began_s -= 60
+    early.ended_s = early.began_s
     tally.begin("frozen", "m-1")
     killed = tally.begin("all killed", "")
-    killed.ended_s = killed.began_s = killed.began_s - 0.6  # an answer came after it
+    killed.began_s -= 0.6  # an answer came after it
+    killed.ended_s = killed.began_s
+
     tally.paused(500)
     tally.paused(200)
     assert tally.pauses_ms == {"frozen": 500, "all killed": 500}

@@ -68,13 +68,15 @@ def torture(
         raise click.UsageError("local faults need Linux: use a Linux machine, or add --kube")
     if kube and shutil.which("kubectl") is None:
         raise click.UsageError("--kube needs kubectl: install it, or add its folder to PATH")
+
     seed = secrets.randbelow(2**32) if seed is None else seed
     if data_dir is not None and data_dir.exists() and any(data_dir.iterdir()):
         raise click.UsageError(f"{data_dir} is not empty: name a new directory")
     root = data_dir or Path(tempfile.mkdtemp(prefix="dwcp-torture-"))
-    again = f"dwcp torture --minutes {minutes:g} --replicas {replicas} --seed {seed}"
-    again += " --kube" if kube else ""
-    click.echo(f"Files: {root}\nRepeat: {again}", err=True)
+    repeat_command = f"dwcp torture --minutes {minutes:g} --replicas {replicas} --seed {seed}"
+    if kube:
+        repeat_command += " --kube"
+    click.echo(f"Files: {root}\nRepeat: {repeat_command}", err=True)
     result = run_torture(
         root,
         int(replicas),
@@ -84,12 +86,13 @@ def torture(
         on_progress=_Progress(minutes * 60),
         on_interrupt=lambda: click.echo("\nInterrupted: stopping the cluster.", err=True),
     )
+
     if result.interrupted and not result.problems:
         shutil.rmtree(root)
         raise click.exceptions.Exit(EXIT_INTERRUPTED)
     _show(result, seed, root)
     if result.problems:
-        click.echo(f"\nLogs and history: {root}\nRepeat it: {again}", err=True)
+        click.echo(f"\nLogs and history: {root}\nRepeat it: {repeat_command}", err=True)
         raise click.exceptions.Exit(EXIT_BROKEN)
     shutil.rmtree(root)
 
@@ -113,9 +116,10 @@ class _Progress:
         )
         if result.problems:
             line += f"  {len(result.problems)} PROBLEMS"
-        click.echo(
-            f"\r{line}  " if sys.stderr.isatty() else line, err=True, nl=not sys.stderr.isatty()
-        )
+        if sys.stderr.isatty():
+            click.echo(f"\r{line}  ", err=True, nl=False)
+        else:
+            click.echo(line, err=True)
 
 
 def _show(result: Result, seed: int, root: Path) -> None:
@@ -125,7 +129,10 @@ def _show(result: Result, seed: int, root: Path) -> None:
         "seed": seed,
         "seconds": round(result.lasted_s),
         "counts": result.counts,
-        "faults": [{"fault": k, "times": n, "longestPauseMs": ms} for k, n, ms in rows],
+        "faults": [
+            {"fault": kind, "times": times, "longestPauseMs": pause_ms}
+            for kind, times, pause_ms in rows
+        ],
         "problems": result.problems,
         "kept": str(root) if result.problems else None,
     }

@@ -40,13 +40,13 @@ _FAILURES: Final = (errors.DWCPError, LocalError, BackupError, NotTakenError, Ti
 
 
 @asynccontextmanager
-async def _client(layout: Layout, doing: str) -> AsyncIterator[Client]:
+async def _client(layout: Layout, activity: str) -> AsyncIterator[Client]:
     """A client whose failures are a TortureError: no other fault runs at the same time."""
     try:
         async with Client.from_directory(layout.root, deadline_ms=STEP_S_MAX * 1000) as client:
             yield client
     except _FAILURES as error:
-        raise TortureError(f"{doing} failed: {error!r}") from None
+        raise TortureError(f"{activity} failed: {error!r}") from None
 
 
 async def overflow_history(layout: Layout, _name: str, dice: Random) -> None:
@@ -78,7 +78,8 @@ async def fill_store(layout: Layout, _name: str, dice: Random) -> None:
 async def burst_on_narrow_links(layout: Layout, links: Links, _name: str, dice: Random) -> None:
     """Put more at once than the links carry in a timeout. It must not be sent again and again."""
     values = [dice.randbytes(BURST_VALUE_BYTES) for _ in range(BURST_PUTS)]
-    needed_bytes = sum(map(len, values)) * (len(open_layout(layout.root)[1].members) - 1)
+    _, cluster, _ = open_layout(layout.root)
+    needed_bytes = sum(map(len, values)) * (len(cluster.members) - 1)
     async with _client(layout, "putting large values over narrow links") as client:
         links.rate_bps = dice.uniform(5e6, 10e6)
         links.carried_bytes = 0
@@ -110,16 +111,20 @@ async def restore_backup(layout: Layout, _name: str, _dice: Random) -> None:
     async with _client(layout, "taking a backup") as client:
         ledger = await _ledger(client)
         # An author's last edit may be visible, and not confirmed yet.
-        edits = {name: seen - 1 for name, seen in (await edit_counts(client)).items()}
+        edits = {name: visible - 1 for name, visible in (await edit_counts(client)).items()}
         folder.mkdir()
         try:
             restored = await asyncio.to_thread(_start_from_backup, layout, folder)
             revision = (await client.store_status()).header.revision
-            async with _client(restored, "reading the restored cluster") as other:
-                now = await _ledger(other)
-                lost = [f"{key!r} is lost" for key, n in ledger.items() if now.get(key, 0) < n]
-                lost += await lost_edits(other, edits, STEP_S_MAX, exact=False)
-                if (await other.put(PREFIX, b"")).revision <= revision:
+            async with _client(restored, "reading the restored cluster") as restored_client:
+                restored_ledger = await _ledger(restored_client)
+                lost = [
+                    f"{key!r} is lost"
+                    for key, value in ledger.items()
+                    if restored_ledger.get(key, 0) < value
+                ]
+                lost += await lost_edits(restored_client, edits, STEP_S_MAX, exact=False)
+                if (await restored_client.put(PREFIX, b"")).revision <= revision:
                     lost.append("a revision was used again")
         finally:
             stop_restored(layout)
@@ -146,12 +151,14 @@ def _start_from_backup(layout: Layout, folder: Path) -> Layout:
     with TemporaryDirectory(dir=folder) as scratch:
         attempt = Attempt(layout.root, None, catalog, Path(scratch), "", lambda _warning: None)
         row = attempt.run(BackupPolicy(0, None, 0), STEP_S_MAX, None, lambda _removed: None)
-    manifest = open_layout(layout.root)[2]
+
+    _, _, manifest = open_layout(layout.root)
     source = BackupSource.model_validate({"file": row["file"], "genesisHash": row["genesis"]})
     spec = manifest.spec.model_copy(update={"bootstrap": Bootstrap(backup=source)})
     # Its annotations name members of the first cluster.
     metadata = manifest.metadata.model_copy(update={"annotations": {}})
     wanted = manifest.model_copy(update={"spec": spec, "metadata": metadata})
+
     restored, lock = prepare(folder / "cluster", wanted)
     supervisor = control.start_detached(restored, lock)
     lock.release()

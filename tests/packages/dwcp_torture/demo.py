@@ -41,6 +41,7 @@ from dwcp_torture.supervisor import let_lie, with_faults
 PREFIX: Final = "demo/"
 WRITERS: Final = 4
 PACE_S: Final = 0.005
+POLL_S: Final = 0.1
 START_S_MAX: Final = 120.0
 STEP_S_MAX: Final = 60.0
 SHOPPING_LIST: Final = "shopping"
@@ -69,14 +70,14 @@ FAILURES: Final = (
 
 @dataclass(slots=True)
 class Workload:
-    """Writers and a reader that run all the time, and what they saw. Times are monotonic s."""
+    """Writers and a reader that run all the time. Times are from `time.monotonic`."""
 
     client: Client
     acknowledged: dict[str, str] = field(default_factory=dict)
-    acknowledged_at: list[float] = field(default_factory=list)
+    acknowledged_at_s: list[float] = field(default_factory=list)
     reads: int = 0
-    wrong: list[str] = field(default_factory=list)
-    _number: int = 0
+    wrong_reads: list[str] = field(default_factory=list)
+    _last_key_number: int = 0
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
@@ -97,23 +98,24 @@ class Workload:
 
     async def _write(self, stop: asyncio.Event) -> None:
         while not stop.is_set():
-            self._number += 1
-            key = f"{PREFIX}{self._number:06d}"
-            value = f"value-{self._number}"
+            self._last_key_number += 1
+            key = f"{PREFIX}{self._last_key_number:06d}"
+            value = f"value-{self._last_key_number}"
             while True:
                 # Writing the same value again changes nothing, so it may be repeated.
                 with contextlib.suppress(errors.NotExecuted, errors.Indeterminate):
                     await self.client.put(key, value)
                     break
             self.acknowledged[key] = value
-            self.acknowledged_at.append(time.monotonic())
+            self.acknowledged_at_s.append(time.monotonic())
             await asyncio.sleep(PACE_S)
 
     async def _read(self, stop: asyncio.Event) -> None:
         while not stop.is_set():
             if self.acknowledged:
                 key = next(reversed(self.acknowledged))
-                self._compare(key, self.acknowledged[key], await self._get(key))
+                value = await self._get(key)
+                self._compare(key, self.acknowledged[key], value)
                 self.reads += 1
             await asyncio.sleep(PACE_S)
 
@@ -123,30 +125,34 @@ class Workload:
 
     def _compare(self, key: str, wanted: str, value: bytes | None) -> None:
         if value != wanted.encode():
-            self.wrong.append(f"{key}: wrote {wanted}, read {value!r}")
+            self.wrong_reads.append(f"{key}: wrote {wanted}, read {value!r}")
 
     async def check_all(self) -> int:
         """Read back all acknowledged writes, and count them. Raises DemoFailedError."""
-        wanted = dict(self.acknowledged)
+        wanted = dict(self.acknowledged)  # a copy, because the writers continue during the scan
         stored = await self._read_all()
         for key, value in wanted.items():
             self._compare(key, value, stored.get(key))
-        if self.wrong:
-            raise DemoFailedError(f"{len(self.wrong)} wrong reads, first {self.wrong[0]}")
+        if self.wrong_reads:
+            raise DemoFailedError(
+                f"{len(self.wrong_reads)} wrong reads, first {self.wrong_reads[0]}"
+            )
         return len(wanted)
 
     async def _read_all(self) -> dict[str, bytes]:
         return {kv.key.decode(): kv.value async for kv in self.client.scan(prefix=PREFIX)}
 
-    def longest_pause_ms(self, since: float) -> int:
-        """The longest time between two acknowledged writes around and after `since`."""
-        times = sorted(self.acknowledged_at)
-        pauses = (b - a for a, b in itertools.pairwise(times) if b >= since)
-        return int(max(pauses, default=0.0) * 1000)
+    def longest_pause_ms(self, since_s: float) -> int:
+        """The longest time between two acknowledged writes around and after `since_s`."""
+        times_s = sorted(self.acknowledged_at_s)
+        pauses_s = (
+            end_s - start_s for start_s, end_s in itertools.pairwise(times_s) if end_s >= since_s
+        )
+        return int(max(pauses_s, default=0.0) * 1000)
 
-    def count_since(self, since: float) -> int:
-        """How many writes were acknowledged after `since`."""
-        return sum(at > since for at in self.acknowledged_at)
+    def count_since(self, since_s: float) -> int:
+        """How many writes were acknowledged after `since_s`."""
+        return sum(time_s > since_s for time_s in self.acknowledged_at_s)
 
 
 # --- the cluster -----------------------------------------------------------------------------
@@ -205,12 +211,12 @@ class DemoCluster:
         process = find_members(self._layout, [name]).get(name)
         return None if process is None else int(process.pid)
 
-    def stop_member(self, name: str, number: signal.Signals) -> int:
+    def stop_member(self, name: str, stop_signal: signal.Signals) -> int:
         """Send a signal to a member, and return its process id."""
         pid = self.pid(name)
         if pid is None:
             raise DemoFailedError(f"{name} is not running, so it cannot be stopped")
-        os.kill(pid, number)
+        os.kill(pid, stop_signal)
         return pid
 
     def lie(self, name: str) -> None:
@@ -218,14 +224,22 @@ class DemoCluster:
         let_lie(self.root, name, "wrong-replies")
 
 
-async def wait_for(what: str, poll: Callable[[], Awaitable[T | None]]) -> T:
-    """Poll until the result is not None. Raises DemoFailedError after STEP_S_MAX."""
-    deadline = time.monotonic() + STEP_S_MAX
-    while time.monotonic() < deadline:
-        if (value := await poll()) is not None:
+async def wait_until(expectation: str, is_met: Callable[[], Awaitable[bool]]) -> None:
+    """Poll until `is_met` returns True. Raises DemoFailedError after STEP_S_MAX."""
+    await wait_for(expectation, is_met, bool)
+
+
+async def wait_for(
+    expectation: str, read: Callable[[], Awaitable[T]], is_met: Callable[[T], bool]
+) -> T:
+    """Read a value until it meets a condition, and return it. Raises DemoFailedError."""
+    deadline_s = time.monotonic() + STEP_S_MAX
+    while time.monotonic() < deadline_s:
+        value = await read()
+        if is_met(value):
             return value
-        await asyncio.sleep(0.1)
-    raise DemoFailedError(f"not within {STEP_S_MAX:.0f} s: {what}")
+        await asyncio.sleep(POLL_S)
+    raise DemoFailedError(f"not within {STEP_S_MAX:.0f} s: {expectation}")
 
 
 # --- the steps -------------------------------------------------------------------------------
@@ -233,7 +247,7 @@ async def wait_for(what: str, poll: Callable[[], Awaitable[T | None]]) -> T:
 
 @dataclass(slots=True)
 class Steps:
-    """The demo's steps, in order. Each passes the lines of its story to `say`."""
+    """The demo's steps, in order. Each tells the user through `say` what is happening."""
 
     cluster: DemoCluster
     load: Workload
@@ -243,7 +257,7 @@ class Steps:
         """Write some keys, and read them back."""
         status = await self._wait_for_mode("Datacenter")
         self.say(f"\n1. The {len(status.members)} members agree by Raft, as on a fast network.")
-        await self._wait_for_writes(100, time.monotonic())
+        await self._wait_for_writes(100)
         self.say("   A client writes and reads all the time. It trusts no single member's answer.")
         await self.load.check_all()
 
@@ -257,109 +271,110 @@ class Steps:
         await self._wait_for_mode("Internet")
         await self._finish_step("The members now agree by PBFT.", began_s)
 
-    async def _wait_for_mode(self, mode: str) -> ClusterStatus:
-        async def once() -> ClusterStatus | None:
-            status = await self.cluster.status()
-            return status if status.mode == mode else None
-
-        return await wait_for(f"the mode is {mode}", once)
-
-    async def _finish_step(self, outcome: str, began_s: float) -> None:
-        """Check that writes continue and that none is lost, and report the longest pause."""
-        await self._wait_for_writes(50, time.monotonic())
-        pause_ms = self.load.longest_pause_ms(began_s)
-        await self.load.check_all()
-        self.say(f"   {outcome} Writes paused for {pause_ms} ms.")
-
-    async def _wait_for_writes(self, count: int, since: float) -> None:
-        """Wait until `count` writes were acknowledged after `since`."""
-
-        async def once() -> bool | None:
-            return self.load.count_since(since) >= count or None
-
-        await wait_for(f"{count} acknowledged writes", once)
-
-    async def _wait_for_new_term(self, old: ClusterStatus) -> ClusterStatus:
-        async def once() -> ClusterStatus | None:
-            now = await self.cluster.status()
-            moved = now.term is not None and now.term > (old.term or 0)
-            return now if moved and now.leader not in (None, old.leader) else None
-
-        return await wait_for("a new term with another leader", once)
-
     async def kill_the_leader(self) -> str:
         """Kill the leader, and return its name once it has restarted."""
         self.say("\n3. We kill the leader.")
         return await self._stop_the_leader(signal.SIGKILL)
 
-    async def shut_down_the_leader(self) -> None:
-        """Let the leader hand over to an honest member."""
-        # The writers have just rested. That must not count as a pause of this step.
-        await self._wait_for_writes(1, time.monotonic())
-        self.say("\n4. We shut the new leader down gracefully, as an update would.")
-        await self._stop_the_leader(signal.SIGTERM)
-
-    async def _stop_the_leader(self, number: signal.Signals) -> str:
-        old = await self._wait_for_leader()
-        leader = str(old.leader)
-        began_s = time.monotonic()
-        pid = self.cluster.stop_member(leader, number)
-        new = await self._wait_for_new_term(old)
-        await self._finish_step(f"{new.leader} takes over from {leader}.", began_s)
-        await self._wait_for_restart(leader, pid)
-        return leader
-
-    async def _wait_for_restart(self, name: str, old_pid: int) -> None:
-        async def once() -> bool | None:
-            if self.cluster.pid(name) in (None, old_pid):
-                return None
-            members = (await self.cluster.status()).members
-            return any(m.name == name and m.ready for m in members) or None
-
-        await wait_for(f"{name} restarted and ready", once)
-
     async def wait_for_catch_up(self, name: str) -> None:
         """Wait until all members have executed the same entries. Needs a pause in the writes."""
 
-        async def once() -> int | None:
-            applied = {m.applied_index for m in (await self.cluster.status()).members}
-            return applied.pop() if len(applied) == 1 and None not in applied else None
+        def has_caught_up(status: ClusterStatus) -> bool:
+            indexes = {member.applied_index for member in status.members}
+            return len(indexes) == 1 and None not in indexes
 
-        await wait_for(f"{name} caught up", once)
+        await wait_for(f"{name} caught up", self.cluster.status, has_caught_up)
         self.say(f"   {name} was restarted, and has caught up.")
+
+    async def shut_down_the_leader(self) -> None:
+        """Let the leader hand over to an honest member."""
+        # The writers were stopped until now. That must not count as a pause of this step.
+        await self._wait_for_writes(1)
+        self.say("\n4. We shut the new leader down gracefully, as an update would.")
+        await self._stop_the_leader(signal.SIGTERM)
 
     async def let_a_member_lie(self) -> str:
         """Let a member lie. Check that it is convicted, and that no read is wrong."""
         status = await self._wait_for_leader()
-        names = [m.name for m in status.members]
-        liar = names[(names.index(str(status.leader)) + 1) % len(names)]
+        names = [member.name for member in status.members]
+        leader_number = names.index(str(status.leader))
+        liar = names[(leader_number + 1) % len(names)]
+
         self.say(f"\n5. We make {liar} lie, as if an attacker controlled it.")
         self.cluster.lie(liar)
         self.cluster.stop_member(liar, signal.SIGTERM)
-        await wait_for(f"the client names {liar}", lambda: self._seen_by_client(liar))
+        await wait_until(f"the client names {liar}", lambda: self._is_named_by_client(liar))
         self.say("   It forges answers. The client notices that, and ignores them.")
+
         began_s = time.monotonic()
-        await wait_for(f"{liar} is convicted and replaced", lambda: self._is_replaced(liar))
+        await wait_until(f"{liar} is convicted and replaced", lambda: self._is_replaced(liar))
         self.say("   The client reports it to the other members. Its signatures prove the lie.")
         await self._wait_for_leader(other_than=liar)
         await self._finish_step("A new member has replaced it.", began_s)
         return liar
 
-    async def _is_replaced(self, liar: str) -> bool | None:
-        """True once the liar is no member any more, and there is a proof against it."""
-        if any(member.name == liar for member in (await self.cluster.status()).members):
-            return None
-        return any(proof["member"] == liar for proof in await self.cluster.proofs()) or None
+    # --- what the steps share ------------------------------------------------------------------
 
-    async def _seen_by_client(self, liar: str) -> bool | None:
-        return liar in self.load.client.liars or None
+    async def _stop_the_leader(self, stop_signal: signal.Signals) -> str:
+        before = await self._wait_for_leader()
+        leader = str(before.leader)
+        began_s = time.monotonic()
+        pid = self.cluster.stop_member(leader, stop_signal)
+        after = await self._wait_for_new_term(before)
+        await self._finish_step(f"{after.leader} takes over from {leader}.", began_s)
+        await wait_until(f"{leader} restarted and ready", lambda: self._has_restarted(leader, pid))
+        return leader
+
+    async def _finish_step(self, outcome: str, began_s: float) -> None:
+        """Check that writes continue and that none is lost, and report the longest pause."""
+        await self._wait_for_writes(50)
+        pause_ms = self.load.longest_pause_ms(began_s)
+        await self.load.check_all()
+        self.say(f"   {outcome} Writes paused for {pause_ms} ms.")
+
+    async def _wait_for_writes(self, count: int) -> None:
+        """Wait until `count` more writes have been acknowledged."""
+        began_s = time.monotonic()
+
+        async def has_enough() -> bool:
+            return self.load.count_since(began_s) >= count
+
+        await wait_until(f"{count} acknowledged writes", has_enough)
+
+    async def _wait_for_mode(self, mode: str) -> ClusterStatus:
+        def has_mode(status: ClusterStatus) -> bool:
+            return status.mode == mode
+
+        return await wait_for(f"the mode is {mode}", self.cluster.status, has_mode)
 
     async def _wait_for_leader(self, other_than: str | None = None) -> ClusterStatus:
-        async def once() -> ClusterStatus | None:
-            status = await self.cluster.status()
-            return status if status.leader not in (None, other_than) else None
+        def has_leader(status: ClusterStatus) -> bool:
+            return status.leader not in (None, other_than)
 
-        return await wait_for("an honest member leads", once)
+        return await wait_for("an honest member leads", self.cluster.status, has_leader)
+
+    async def _wait_for_new_term(self, before: ClusterStatus) -> ClusterStatus:
+        def has_new_leader(status: ClusterStatus) -> bool:
+            is_later = status.term is not None and status.term > (before.term or 0)
+            return is_later and status.leader not in (None, before.leader)
+
+        return await wait_for("a new term with another leader", self.cluster.status, has_new_leader)
+
+    async def _has_restarted(self, name: str, old_pid: int) -> bool:
+        if self.cluster.pid(name) in (None, old_pid):
+            return False
+        status = await self.cluster.status()
+        return any(member.name == name and member.ready for member in status.members)
+
+    async def _is_named_by_client(self, liar: str) -> bool:
+        return liar in self.load.client.liars
+
+    async def _is_replaced(self, liar: str) -> bool:
+        """True if the liar is no longer a member, and there is a proof against it."""
+        status = await self.cluster.status()
+        if any(member.name == liar for member in status.members):
+            return False
+        return any(proof["member"] == liar for proof in await self.cluster.proofs())
 
 
 async def edit_apart_and_merge(root: Path, say: Callable[[str], None]) -> None:
@@ -378,15 +393,15 @@ async def edit_apart_and_merge(root: Path, say: Callable[[str], None]) -> None:
     merged = {"buy": sorted(SHOPPERS.values())}
     docs: list[Doc] = []
 
-    async def is_merged() -> bool | None:
-        return all(doc.status == "safe" and doc.view() == merged for doc in docs) or None
+    async def is_merged() -> bool:
+        return all(doc.status == "safe" and doc.view() == merged for doc in docs)
 
     async with contextlib.AsyncExitStack() as stack:
         for name in SHOPPERS:
             client = Client.from_directory(root, documents_dir=root / name)
             await stack.enter_async_context(client)
             docs.append(client.doc(SHOPPING_LIST))
-        await wait_for(f"both clients see {merged}", is_merged)
+        await wait_until(f"both clients see {merged}", is_merged)
         say(f"   They connect, and their edits merge. Both see {json.dumps(docs[0].view())}.")
 
 
@@ -404,12 +419,16 @@ async def _run_steps(cluster: DemoCluster, file: Path, say: Callable[[str], None
             await steps.write_and_read()
             await steps.switch_to_pbft(file)
             killed = await steps.kill_the_leader()
+
         await steps.wait_for_catch_up(killed)
+
         async with load.running():
             await steps.shut_down_the_leader()
             liar = await steps.let_a_member_lie()
-        if others := set(client.liars) - {liar}:
-            raise DemoFailedError(f"honest members were called liars: {', '.join(sorted(others))}")
+
+        wrongly_accused = ", ".join(sorted(set(client.liars) - {liar}))
+        if wrongly_accused:
+            raise DemoFailedError(f"honest members were called liars: {wrongly_accused}")
         await edit_apart_and_merge(cluster.root, say)
         writes = await load.check_all()
         say(

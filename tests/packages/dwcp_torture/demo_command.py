@@ -38,6 +38,7 @@ def demo(file: Path) -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up in this case too
     cluster = DemoCluster(Path(tempfile.mkdtemp(prefix="dwcp-demo-")))
     click.echo(f"Starting a temporary cluster from {file}.")
+
     try:
         run_demo(cluster, file, click.echo)
     except FAILURES as error:

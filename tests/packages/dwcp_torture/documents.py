@@ -49,20 +49,21 @@ async def edit_counts(client: Client) -> dict[str, int]:
 async def lost_edits(
     client: Client, confirmed: Mapping[str, int], timeout_s: float, *, exact: bool
 ) -> list[str]:
-    """Describe the confirmed edits that a client does not get in time. `exact` also refuses more.
+    """Describe the confirmed edits that a client does not get in time.
 
-    The members that the client reaches first may still be catching up.
+    With `exact`, surplus edits are reported too. The check is repeated until the timeout, because
+    the members that the client reaches first may still be catching up.
     """
     until_s = time.monotonic() + timeout_s
     while True:
-        seen: dict[str, int] = {}
+        visible: dict[str, int] = {}
         with suppress(errors.NotExecuted, errors.Indeterminate):
-            seen = await edit_counts(client)
-        wrong = [
-            f"the document has {seen.get(name, 0)} edits of {name}, and {count} were confirmed"
+            visible = await edit_counts(client)
+        problems = [
+            f"the document has {visible.get(name, 0)} edits of {name}, and {count} were confirmed"
             for name, count in confirmed.items()
-            if seen.get(name, 0) < count or (exact and seen.get(name, 0) > count)
+            if visible.get(name, 0) < count or (exact and visible.get(name, 0) > count)
         ]
-        if not wrong or time.monotonic() > until_s:
-            return wrong
+        if not problems or time.monotonic() > until_s:
+            return problems
         await asyncio.sleep(PAUSE_S)

@@ -56,12 +56,13 @@ def stale_reads(operations: Iterable[Operation]) -> list[str]:
 def register(state: Hashable, action: Hashable) -> tuple[bool, Hashable]:
     """Apply an action to a key that can be read, written, and compared and swapped."""
     assert isinstance(action, tuple), "an action is (kind, value, expected, whether it is known)"
-    kind, value, expected, known = action
+    kind, value, expected, is_answered = action
     if kind == "swap":
-        applies = state == expected
-        return applies or not known, value if applies else state
+        if state == expected:
+            return True, value
+        return not is_answered, state  # a swap without an answer may have failed
     if kind == "failed-swap":
-        return state == value != expected, state
+        return state == value and value != expected, state
     return linearizability.key_step(state, (kind, value))
 
 
@@ -71,7 +72,7 @@ def _search_input(calls: Sequence[Operation]) -> list[linearizability.Operation]
     Such a write can be ordered last, where it affects no read. Each one that is left out halves the
     orders to search.
     """
-    seen = _seen_values(calls)
+    observed = _observed_values(calls)
     return [
         linearizability.Operation(
             call.called_us,
@@ -79,21 +80,21 @@ def _search_input(calls: Sequence[Operation]) -> list[linearizability.Operation]
             (call.kind, call.value, call.expected, call.returned_us is not None),
         )
         for call in calls
-        if call.returned_us is not None or call.value in seen
+        if call.returned_us is not None or call.value in observed
     ]
 
 
-def _seen_values(calls: Sequence[Operation]) -> set[str | None]:
+def _observed_values(calls: Sequence[Operation]) -> set[str | None]:
     answered = [call for call in calls if call.returned_us is not None]
-    seen = {call.expected if call.kind == "swap" else call.value for call in answered}
+    observed = {call.expected if call.kind == "swap" else call.value for call in answered}
     swaps = {call.value: call.expected for call in calls if call.kind == "swap"}
-    waiting = list(seen)
-    while waiting:  # a value that was swapped for one that was seen was there before
+    waiting = list(observed)
+    while waiting:  # if a swap's new value was observed, its expected value existed too
         before = swaps.get(waiting.pop())
-        if before is not None and before not in seen:
-            seen.add(before)
+        if before is not None and before not in observed:
+            observed.add(before)
             waiting.append(before)
-    return seen
+    return observed
 
 
 def _by_key(operations: Iterable[Operation]) -> dict[str, list[Operation]]:
@@ -121,7 +122,7 @@ def watch_faults(operations: Iterable[Operation], events: Sequence[WatchEvent]) 
         if after.revision < before.revision
     ]
     for key, calls in sorted(_by_key(operations).items()):
-        faults += (f"{key}: a watch {what}" for what in _key_faults(calls, by_key.get(key, [])))
+        faults += (f"{key}: a watch {fault}" for fault in _key_faults(calls, by_key.get(key, [])))
     return faults
 
 
@@ -136,11 +137,11 @@ def _key_faults(calls: Sequence[Operation], events: Sequence[WatchEvent]) -> Ite
             yield f"saw {value!r}, which nobody wrote"
     for call in calls:
         if call.revision and values.get(call.revision) != call.value:
-            saw = values.get(call.revision, "nothing")
-            yield f"saw {saw} at revision {call.revision}, where {call.value!r} was written"
+            watched = values.get(call.revision, "nothing")
+            yield f"saw {watched} at revision {call.revision}, where {call.value!r} was written"
 
 
 def _shortened(versions: Sequence[int]) -> str:
     """The versions around the first one that is out of place."""
-    wrong = next(i for i, version in enumerate(versions) if version != i + 1)
+    wrong = next(index for index, version in enumerate(versions) if version != index + 1)
     return ", ".join(map(str, versions[max(0, wrong - 2) : wrong + 3]))

@@ -65,11 +65,11 @@ class KubeCluster:
         spec = wanted.spec
         self.tolerated = spec.replicas - quorum(spec.replicas, spec.trust)
         self.liars: set[str] = set()
-        self._switches = liars(spec.replicas, spec.trust) > 0
+        self._can_switch = liars(spec.replicas, spec.trust) > 0
         self._wanted = wanted
         self._name = wanted.metadata.name
         self._namespace = wanted.metadata.namespace
-        self._ended: set[str] = set()
+        self._reported_containers: set[str] = set()
 
     def faults(self) -> Sequence[Fault]:
         """The faults that can be injected here."""
@@ -81,7 +81,7 @@ class KubeCluster:
             Fault("resources changed", 1, Scope.ALL, self._change_resources),
             Fault("scaled up and down", 1, Scope.ALL, self._scale),
         ]
-        if not self._switches:
+        if not self._can_switch:
             return always
         return [*always, Fault("protocol switched", 4, Scope.NOBODY, self._switch)]
 
@@ -93,14 +93,15 @@ class KubeCluster:
         await self._kubectl("create", "-f", "-", stdin=namespace)
         wanted = self._wanted.model_dump(mode="json", by_alias=True, exclude_none=True)
         await self._kubectl("create", "-f", "-", stdin=wanted)
-        available = f"--timeout={START_S_MAX:.0f}s"
-        await self._kubectl("wait", self._resource, "--for=condition=Available", available)
-        member = (await self._pods())[0]["spec"]
-        pod = _client_pod(self._client, member, f"{self._name}-client")
+        timeout = f"--timeout={START_S_MAX:.0f}s"
+        await self._kubectl("wait", self._resource, "--for=condition=Available", timeout)
+
+        member_pods = await self._pods()
+        pod = _client_pod(self._client, member_pods[0]["spec"], f"{self._name}-client")
         add_package(pod["spec"])
         await self._kubectl("create", "-f", "-", stdin=package_config_map())
         await self._kubectl("create", "-f", "-", stdin=pod)
-        await self._kubectl("wait", f"pod/{self._client}", "--for=condition=Ready", available)
+        await self._kubectl("wait", f"pod/{self._client}", "--for=condition=Ready", timeout)
 
     def stop(self) -> None:
         """Save the pods' logs, and delete the namespace."""
@@ -125,7 +126,7 @@ class KubeCluster:
         """Describe the members that do not vote. Empty if all vote."""
         status = await self._status()
         members = len(status["members"])
-        ready = _ready(await self._pods())
+        ready = _count_ready(await self._pods())
         if ready != members or status.get("ready") != f"{members}/{members}":
             return f"{ready} of {members} pods are ready; members that vote: {status.get('ready')}"
         return ""
@@ -151,9 +152,9 @@ class KubeCluster:
                 ended = container.get("lastState", {}).get("terminated")
                 if container["name"] != "replica":
                     continue  # a sidecar
-                if ended is None or ended["containerID"] in self._ended:
+                if ended is None or ended["containerID"] in self._reported_containers:
                     continue
-                self._ended.add(ended["containerID"])
+                self._reported_containers.add(ended["containerID"])
                 if ended["exitCode"] not in (0, KILLED):
                     name = pod["metadata"]["name"]
                     code = ended["exitCode"]
@@ -189,8 +190,10 @@ class KubeCluster:
 
     async def _scale(self, _name: str, _dice: Random) -> None:
         replicas = self._wanted.spec.replicas
-        others = [n for n in SIZES[self._wanted.spec.trust] if 0 < abs(n - replicas) <= 3]
-        for count in (max(others), replicas):
+        nearby_sizes = [
+            size for size in SIZES[self._wanted.spec.trust] if 0 < abs(size - replicas) <= 3
+        ]
+        for count in (max(nearby_sizes), replicas):
             await self._patch({"replicas": count})
             await self._until_settled(count)
 
@@ -198,22 +201,24 @@ class KubeCluster:
         before = await self._get_resource()
         mode = "Internet" if before["spec"].get("mode") == "Datacenter" else "Datacenter"
         await self._patch({"mode": mode})
-        # Not the mode: another fault can make Raft fail over at once.
+        # Wait for a new epoch and not for the mode: another fault can make Raft fail over at once.
         epoch = before["status"]["membership"]["epoch"]
-        await self._until(lambda now: now["status"]["membership"]["epoch"] > epoch)
+        await self._until(lambda resource: resource["status"]["membership"]["epoch"] > epoch)
 
     async def _until_settled(self, members: int | None = None) -> None:
         """Wait until the operator has done all that the resource asks for. Raises TortureError."""
-        await self._until(lambda now: _is_settled(now, members or self._wanted.spec.replicas))
+        await self._until(
+            lambda resource: _is_settled(resource, members or self._wanted.spec.replicas)
+        )
 
-    async def _until(self, holds: Callable[[dict[str, Any]], bool]) -> None:
+    async def _until(self, is_done: Callable[[dict[str, Any]], bool]) -> None:
         try:
             async with asyncio.timeout(CHANGE_S_MAX):
-                while not holds(await self._get_resource()):  # noqa: ASYNC110
+                while not is_done(await self._get_resource()):  # noqa: ASYNC110
                     await asyncio.sleep(1.0)
         except TimeoutError:
-            what = f"a change of the resource was not carried out within {CHANGE_S_MAX:.0f} s"
-            raise TortureError(what) from None
+            problem = f"a change of the resource was not carried out within {CHANGE_S_MAX:.0f} s"
+            raise TortureError(problem) from None
 
     # --- kubectl -----------------------------------------------------------------------------
 
@@ -272,17 +277,19 @@ class KubeCluster:
         return list(pods["items"])
 
 
-def _ready(pods: Sequence[dict[str, Any]]) -> int:
-    conditions = (c for pod in pods for c in pod["status"].get("conditions", ()))
-    return sum((c["type"], c["status"]) == ("Ready", "True") for c in conditions)
+def _count_ready(pods: Sequence[dict[str, Any]]) -> int:
+    conditions = (condition for pod in pods for condition in pod["status"].get("conditions", ()))
+    return sum(
+        (condition["type"], condition["status"]) == ("Ready", "True") for condition in conditions
+    )
 
 
 def _is_settled(resource: dict[str, Any], members: int) -> bool:
     """The operator has seen the newest spec, and nothing is left to do."""
     status = resource["status"]
-    progressing = any(c["type"] == "Progressing" for c in status["conditions"])
-    seen = status["observedGeneration"] == resource["metadata"]["generation"]
-    settled: bool = seen and not progressing
+    progressing = any(condition["type"] == "Progressing" for condition in status["conditions"])
+    is_observed = status["observedGeneration"] == resource["metadata"]["generation"]
+    settled: bool = is_observed and not progressing
     return settled and status.get("ready") == f"{members}/{members}"
 
 

@@ -78,7 +78,8 @@ def restore_volumes(layout: Layout, folder: Path, names: Iterable[str]) -> None:
     """Kill these members, and replace their volumes with the copies in a folder."""
     names = list(names)
     supervisor = find_supervisor(read_supervisor(layout))
-    with _frozen([supervisor] if supervisor else []):  # it would take a volume for lost
+    # A running supervisor would see a missing volume, and treat it as lost.
+    with _frozen([supervisor] if supervisor else []):
         _kill(layout, names)
         for name in names:
             shutil.rmtree(layout.volume(name))
@@ -142,6 +143,7 @@ async def _write_for_a_while(layout: Layout) -> dict[bytes, bytes]:
 
 
 async def _check_rule(layout: Layout, acknowledged: dict[bytes, bytes], reason: str) -> None:
+    """Wait until all writes can be read, or the status names `reason`. Raises TortureError."""
     until_s = time.monotonic() + RULE_S
     problem = ""
     while time.monotonic() < until_s:
@@ -152,12 +154,13 @@ async def _check_rule(layout: Layout, acknowledged: dict[bytes, bytes], reason: 
         if reasons.get("Consistent") == reason and summary != "Healthy":
             return
         try:
-            missing = acknowledged.items() - (await _read(layout, CALL_MS_MAX)).items()
+            stored = await _read(layout, CALL_MS_MAX)
+            lost = acknowledged.items() - stored.items()
         except errors.DWCPError as error:
             problem = f"reads fail with {error!r}, and the status is {summary!r}"
         else:
-            if not missing:
+            if not lost:
                 return
-            problem = f"{len(missing)} acknowledged writes are lost, and the status is {summary!r}"
+            problem = f"{len(lost)} acknowledged writes are lost, and the status is {summary!r}"
         await asyncio.sleep(0.5)
     raise TortureError(f"the status did not name {reason} within {RULE_S} s: {problem}")

@@ -103,7 +103,7 @@ class Equivocator:
     def __init__(self, genesis: EpochRecord, me: int, signer: Signer) -> None:
         self._genesis = genesis
         self._scope = scope_of(genesis, genesis)
-        self._others = [m for m in range(len(genesis.members)) if m != me]
+        self._others = [member for member in range(len(genesis.members)) if member != me]
         self._signer = signer
 
     def enter(self, record: EpochRecord) -> None:
@@ -117,10 +117,10 @@ class Equivocator:
         sent: list[Outbound] = []
         for out in outbound:
             if out.to == EVERYONE and isinstance(out.message, PrePrepare):
-                other = PrePrepare(self.variant(out.message.entry))
+                rival = PrePrepare(self.variant(out.message.entry))
                 half = len(self._others) // 2
-                sent += [Outbound(m, out.message) for m in self._others[half:]]
-                sent += [Outbound(m, other) for m in self._others[:half]]
+                sent += [Outbound(member, out.message) for member in self._others[half:]]
+                sent += [Outbound(member, rival) for member in self._others[:half]]
             else:
                 sent.append(out)
         return sent
@@ -207,9 +207,9 @@ def lying(command: Sequence[str], strategy: str, module: str | None = __name__) 
     It still has those words, by which supervisors and tests find a member's process. Without a
     `module`, it carries the text of this file, and so it also runs in the product's image.
     """
-    at = command.index("-m")
+    flag_index = command.index("-m")
     program = ("-m", module) if module else ("-c", Path(__file__).read_text(encoding="utf-8"))
-    return [*command[:at], *program, strategy, *command[at:]]
+    return [*command[:flag_index], *program, strategy, *command[flag_index:]]
 
 
 def main(strategies: Mapping[str, HookMaker]) -> int:

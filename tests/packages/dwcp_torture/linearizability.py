@@ -13,6 +13,9 @@ from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
 
 STEPS_MAX = 20_000_000
+_CALL = 0
+_RETURN = 1
+"""Calls sort first, so that operations with equal times overlap."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,31 +36,36 @@ class UndecidedError(Exception):
 
 
 class _Search:
-    """The events of a history as a doubly linked list, which is modified in place."""
+    """The calls and returns of a history, in the order of time, as a doubly linked list.
+
+    An event is an index into the lists below. The extra index `size` is the head of the list.
+    """
 
     def __init__(self, operations: Sequence[Operation]) -> None:
         events: list[tuple[float, int, int]] = []
         for number, operation in enumerate(operations):
             end = float("inf") if operation.returned is None else float(operation.returned)
-            events += [(float(operation.called), 0, number), (end, 1, number)]
+            events += [(float(operation.called), _CALL, number), (end, _RETURN, number)]
         events.sort()
         self.size = len(events)
         self.next = [*range(1, self.size + 1), 0]
-        self.before = [self.size, *range(self.size)]
+        self.previous = [self.size, *range(self.size)]
         self.operation = [number for _, _, number in events]
-        self.is_call = [kind == 0 for _, kind, _ in events]
-        returns = {number: at for at, (_, kind, number) in enumerate(events) if kind == 1}
+        self.is_call = [kind == _CALL for _, kind, _ in events]
+        returns = {
+            number: event for event, (_, kind, number) in enumerate(events) if kind == _RETURN
+        }
         self.return_of = [returns[number] for number in self.operation]
 
-    def unlink(self, at: int) -> None:
+    def unlink(self, event: int) -> None:
         """Remove an event from the list."""
-        self.next[self.before[at]] = self.next[at]
-        self.before[self.next[at]] = self.before[at]
+        self.next[self.previous[event]] = self.next[event]
+        self.previous[self.next[event]] = self.previous[event]
 
-    def relink(self, at: int) -> None:
+    def relink(self, event: int) -> None:
         """Put a removed event back."""
-        self.next[self.before[at]] = at
-        self.before[self.next[at]] = at
+        self.next[self.previous[event]] = event
+        self.previous[self.next[event]] = event
 
 
 def linearizable(
@@ -71,35 +79,36 @@ def linearizable(
     head = search.size  # the start of the list: its `next` is the first event
     search.next[head] = 0 if search.size else head
     state = initial
-    placed = 0
-    seen: set[tuple[int, Hashable]] = set()
+    placed = 0  # a bit mask of the operations that have been ordered
+    visited: set[tuple[int, Hashable]] = set()
     choices: list[tuple[int, Hashable]] = []
-    at = search.next[head]
+    event = search.next[head]
     for _ in range(steps_max):
         if search.next[head] == head:
             return True
-        if at != head and search.is_call[at]:
-            number = search.operation[at]
-            fits, after = step(state, operations[number].action)
-            key = (placed | 1 << number, after)
-            if fits and key not in seen:
-                seen.add(key)
-                choices.append((at, state))
-                state = after
-                placed = key[0]
-                search.unlink(at)
-                search.unlink(search.return_of[at])
-                at = search.next[head]
+        if event != head and search.is_call[event]:
+            number = search.operation[event]
+            fits, next_state = step(state, operations[number].action)
+            next_placed = placed | (1 << number)
+            if fits and (next_placed, next_state) not in visited:
+                visited.add((next_placed, next_state))
+                choices.append((event, state))
+                state = next_state
+                placed = next_placed
+                search.unlink(event)
+                search.unlink(search.return_of[event])
+                event = search.next[head]
             else:
-                at = search.next[at]
+                event = search.next[event]
             continue
+        # An operation has returned before it could be placed, so undo the last choice.
         if not choices:
             return False
-        at, state = choices.pop()
-        placed ^= 1 << search.operation[at]
-        search.relink(search.return_of[at])
-        search.relink(at)
-        at = search.next[at]
+        event, state = choices.pop()
+        placed ^= 1 << search.operation[event]
+        search.relink(search.return_of[event])
+        search.relink(event)
+        event = search.next[event]
     raise UndecidedError(f"no verdict after {steps_max} steps")
 
 
@@ -111,4 +120,5 @@ def key_step(state: Hashable, action: Hashable) -> tuple[bool, Hashable]:
         return True, value
     if kind == "get":
         return state == value, state
-    return value == (state is not None), None
+    existed = state is not None
+    return value == existed, None

@@ -50,7 +50,8 @@ class Links:
 
     async def __aexit__(self, *_: object) -> None:
         while self._servers:
-            self._servers.popitem()[1].close()
+            _, server = self._servers.popitem()
+            server.close()
         for task in self._connections:
             task.cancel()
         await asyncio.gather(*self._connections, return_exceptions=True)
@@ -72,7 +73,8 @@ class Links:
             if name not in self._servers or source is None:
                 writer.close()
                 return
-            pair = (self._dialer_of(source[1], peer_port), name)
+            source_port = source[1]
+            pair = (self._dialer_of(source_port, peer_port), name)
             task = asyncio.create_task(self._connect(reader, writer, pair, listen_port))
             self._connections.add(task)
             task.add_done_callback(self._connections.discard)
@@ -84,10 +86,12 @@ class Links:
         """Serve the members that cluster.json names, also those that join, until cancelled."""
         async with self:
             while True:
-                members = {m.name: m for m in open_layout(layout.root)[1].members}
+                _, cluster, _ = open_layout(layout.root)
+                members = {member.name: member for member in cluster.members}
                 for name in members.keys() - self._servers.keys():
-                    if (own := layout.root / "proxied" / name).exists():
-                        await self.add(name, members[name].peer_port, int(own.read_bytes()))
+                    port_file = layout.root / "proxied" / name
+                    if port_file.exists():
+                        await self.add(name, members[name].peer_port, int(port_file.read_bytes()))
                 for name in self._servers.keys() - members.keys():
                     self._servers.pop(name).close()
                 await asyncio.sleep(POLL_S)
@@ -109,16 +113,16 @@ class Links:
     ) -> None:
         """Forward bytes in order until one side closes."""
         waiting: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(CHUNKS_MAX)
-        both = (
+        tasks = (
             asyncio.create_task(_read(source, waiting)),
             asyncio.create_task(self._deliver(waiting, target, pair)),
         )
         try:
-            await asyncio.wait(both, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         finally:
-            for task in both:
+            for task in tasks:
                 task.cancel()
-            await asyncio.gather(*both, return_exceptions=True)
+            await asyncio.gather(*tasks, return_exceptions=True)
             target.close()
 
     def _delay_s(self, pair: Pair) -> float:
@@ -133,8 +137,8 @@ class Links:
             read_s, data = await waiting.get()
             self.carried_bytes += len(data)
             sent_s = max(sent_s, read_s) + 8 * len(data) / self.rate_bps
-            while (late_s := sent_s + self._delay_s(pair) - time.monotonic()) > 0:  # noqa: ASYNC110
-                await asyncio.sleep(min(late_s, POLL_S))
+            while (left_s := sent_s + self._delay_s(pair) - time.monotonic()) > 0:  # noqa: ASYNC110
+                await asyncio.sleep(min(left_s, POLL_S))
             target.write(data)
             await target.drain()
 

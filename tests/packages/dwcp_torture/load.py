@@ -55,6 +55,7 @@ FAULTS_MAX: Final = 20
 """One bug can cause many violations. At most this many are reported."""
 LEDGER_KEYS: Final = 2_000
 PAGE: Final = 500
+STDIN: Final = 0
 PREFIX: Final = "torture/"
 LEDGER_PREFIX: Final = "torture-ledger/"
 
@@ -201,15 +202,15 @@ async def _put(client: Client, call: Operation) -> Operation:
 async def _swap(client: Client, call: Operation) -> Operation:
     assert call.value is not None, "a swap has a value"
     assert call.expected is not None, "a swap has an expected value"
-    done = await client.txn(
+    response = await client.txn(
         when=[Key(call.key).value == call.expected],
         then=[Put(call.key, call.value)],
         otherwise=[Get(call.key)],
         timeout_ms=OPERATION_MS_MAX,
     )
-    if done.succeeded:
-        return msgspec.structs.replace(call, revision=done.revision)
-    return _with_value_read(msgspec.structs.replace(call, kind="failed-swap"), done.kvs)
+    if response.succeeded:
+        return msgspec.structs.replace(call, revision=response.revision)
+    return _with_value_read(msgspec.structs.replace(call, kind="failed-swap"), response.kvs)
 
 
 def _with_value_read(call: Operation, kvs: Sequence[KeyValue]) -> Operation:
@@ -335,9 +336,14 @@ class RoundWatch:
     def _take(self, response: WatchResponse) -> None:
         self._revision = response.revision
         self.events += (
-            WatchEvent(e.kv.key.decode(), e.kv.mod_revision, e.kv.version, e.kv.value.decode())
-            for e in response.events
-            if e.type == "PUT"
+            WatchEvent(
+                event.kv.key.decode(),
+                event.kv.mod_revision,
+                event.kv.version,
+                event.kv.value.decode(),
+            )
+            for event in response.events
+            if event.type == "PUT"
         )
         self._progress.counts["events"] += len(response.events)
         self._updated.set()
@@ -371,7 +377,7 @@ class Load:
         self._progress = LoadProgress(emit, pause_s)
         self._stop = asyncio.Event()
         self._watches: list[RoundWatch] = []
-        self._authors = [Author(client, str(n)) for n, client in enumerate(clients)]
+        self._authors = [Author(client, str(number)) for number, client in enumerate(clients)]
 
     def stop(self) -> None:
         """Stop the load, and start the final checks."""
@@ -381,19 +387,25 @@ class Load:
         """Work, check and report. Violations are raised in an ExceptionGroup."""
         revision = (await self._clients[0].store_status()).header.revision
         self._watches = [RoundWatch(client, revision, self._progress) for client in self._clients]
-        ledgers = [Ledger(c, str(n), self._progress) for n, c in enumerate(self._clients)]
+        ledgers = [
+            Ledger(client, str(number), self._progress)
+            for number, client in enumerate(self._clients)
+        ]
         self._emit(Report(ready=True))
+
         async with asyncio.TaskGroup() as group:
-            background = [group.create_task(one.run()) for one in self._watches]
+            background = [group.create_task(watch.run()) for watch in self._watches]
             background.append(group.create_task(self._count()))
-            writing = [group.create_task(one.work(self._dice, self._stop)) for one in ledgers]
+            writing = [group.create_task(ledger.work(self._dice, self._stop)) for ledger in ledgers]
             writing += [group.create_task(self._edit(author)) for author in self._authors]
+
             number = 0
             while not self._stop.is_set():
                 number += 1
                 if number % 3 == 0:
                     self._progress.pause_writes(self._dice.uniform(*QUIET_S))
                 await self._round(Round(number, self._progress))
+
             await asyncio.wait(writing)
             for ledger in ledgers:
                 await ledger.read_all()
@@ -435,18 +447,18 @@ class Load:
     def _check(self, round_: Round) -> None:
         """Check a round and forget what its watches saw. Raises ViolationError."""
         faults = stale_reads(round_.operations)
-        shown: list[WatchEvent] = []
+        faulty_events: list[WatchEvent] = []
         for watch in self._watches:
             events = [event for event in watch.events if event.key.startswith(round_.prefix)]
-            if not watch.has_gap and (wrong := watch_faults(round_.operations, events)):
-                faults = faults + wrong
-                shown = events
+            if not watch.has_gap and (found := watch_faults(round_.operations, events)):
+                faults += found
+                faulty_events = events
             watch.events.clear()
             watch.has_gap = False
         if faults:
             for call in round_.operations:
                 self._emit(Report(operation=call))
-            for event in shown:
+            for event in faulty_events:
                 self._emit(Report(event=event))
             raise ViolationError("\n".join(faults[:FAULTS_MAX]))
 
@@ -468,12 +480,12 @@ async def run(directory: Path, seed: str, emit: Emit, pause_s: float = PAUSE_S) 
         load = Load(clients, random.Random(seed), emit, pause_s)
         loop = asyncio.get_running_loop()
 
-        def read() -> None:
-            if not os.read(0, 1024):
-                loop.remove_reader(0)
+        def stop_at_end_of_input() -> None:
+            if not os.read(STDIN, 1024):
+                loop.remove_reader(STDIN)
                 load.stop()
 
-        loop.add_reader(0, read)
+        loop.add_reader(STDIN, stop_at_end_of_input)
         try:
             await load.run()
             async with Client.from_directory(directory) as reader:
@@ -481,17 +493,20 @@ async def run(directory: Path, seed: str, emit: Emit, pause_s: float = PAUSE_S) 
         except* (ViolationError, errors.DWCPError) as group:
             for error in leaves(group):
                 emit(Report(fault=f"{error}"))
-        emit(Report(liars=tuple(sorted({name for c in clients for name in c.liars}))))
+        liars = {name for client in clients for name in client.liars}
+        emit(Report(liars=tuple(sorted(liars))))
     emit(Report(done=True))
 
 
 def leaves(group: BaseExceptionGroup[BaseException]) -> list[BaseException]:
     """Flatten exception groups into their exceptions."""
-    return [
-        leaf
-        for error in group.exceptions
-        for leaf in (leaves(error) if isinstance(error, BaseExceptionGroup) else [error])
-    ]
+    flat: list[BaseException] = []
+    for error in group.exceptions:
+        if isinstance(error, BaseExceptionGroup):
+            flat += leaves(error)
+        else:
+            flat.append(error)
+    return flat
 
 
 def _print(report: Report) -> None:

@@ -62,7 +62,7 @@ class LocalCluster:
         self._links = Links(self._processes.owner_of)
         self._logs = Logs(self._layout)
         self._modes = cycle(("Datacenter", "Internet"))
-        self._running: asyncio.Task[None] | None = None
+        self._proxies: asyncio.Task[None] | None = None
 
     def faults(self) -> Sequence[Fault]:
         """The faults that can be injected here."""
@@ -120,9 +120,9 @@ class LocalCluster:
         with with_faults(**self._clocks.environment()):
             control.start_detached(layout, lock)
         lock.release()
-        self._running = asyncio.create_task(self._links.follow(layout))
+        self._proxies = asyncio.create_task(self._links.follow(layout))
         until_s = time.monotonic() + START_S_MAX
-        while (status := read_status(layout)) is None or not _is_whole(status):
+        while (status := read_status(layout)) is None or not _are_all_ready(status):
             if time.monotonic() > until_s:
                 raise TortureError(f"the cluster did not start within {START_S_MAX:.0f} s")
             await asyncio.sleep(0.1)
@@ -131,7 +131,8 @@ class LocalCluster:
         """Stop all processes, including frozen ones."""
         data_faults.stop_restored(self._layout)
         if self._layout.cluster_file.exists():
-            for process in self._processes.of(m.name for m in self._cluster.members).values():
+            names = [member.name for member in self._cluster.members]
+            for process in self._processes.of(names).values():
                 with suppress(psutil.Error):
                     process.resume()
             control.down(self._layout)
@@ -152,12 +153,16 @@ class LocalCluster:
 
     async def waiting_for(self) -> str:
         """Describe the members that do not vote. Empty if all vote."""
-        if self._running is not None and self._running.done():
-            self._running.result()
+        if self._proxies is not None and self._proxies.done():
+            # The proxies only stop if they fail. Raise their error.
+            self._proxies.result()
         async with open_session() as http:
-            clients = (MemberClient(http, m.name, m.client_url) for m in self._cluster.members)
+            clients = (
+                MemberClient(http, member.name, member.client_url)
+                for member in self._cluster.members
+            )
             reasons, problems = await ask_all(clients, MemberClient.why_not_ready)
-        problems |= {name: f"{name}: {why}" for name, why in reasons.items() if why}
+        problems |= {name: f"{name}: {reason}" for name, reason in reasons.items() if reason}
         return "; ".join(sorted(problems.values()))
 
     async def unplanned(self) -> list[str]:
@@ -170,7 +175,8 @@ class LocalCluster:
 
     @property
     def _cluster(self) -> ClusterFile:
-        return open_layout(self._layout.root)[1]
+        _, cluster, _ = open_layout(self._layout.root)
+        return cluster
 
     # --- processes ---------------------------------------------------------------------------
 
@@ -198,9 +204,8 @@ class LocalCluster:
 
     async def _freeze_quorum(self, _name: str, dice: Random) -> None:
         members = await self.members()
-        async with self._frozen(
-            dice.sample(members, dice.randint(self.tolerated + 1, len(members)))
-        ):
+        count = dice.randint(self.tolerated + 1, len(members))
+        async with self._frozen(dice.sample(members, count)):
             await asyncio.sleep(_seconds(dice, 0.2, 5.0))
 
     @asynccontextmanager
@@ -227,9 +232,9 @@ class LocalCluster:
     async def _delay_links(self, name: str, dice: Random, delay_s: float) -> None:
         """Slow down or cut the links from a member to the others, to it, or both."""
         others = [other for other in await self.members() if other != name]
-        there, back = dice.choice([(True, False), (False, True), (True, True)])
-        pairs = [(name, other) for other in others if there]
-        pairs += [(other, name) for other in others if back]
+        is_outbound, is_inbound = dice.choice([(True, False), (False, True), (True, True)])
+        pairs = [(name, other) for other in others if is_outbound]
+        pairs += [(other, name) for other in others if is_inbound]
         self._links.slow_down(pairs, delay_s)
         try:
             await asyncio.sleep(_seconds(dice, 0.5, 8.0))
@@ -268,23 +273,25 @@ class LocalCluster:
         async with self._frozen([name]):
             path = dice.choice(sorted(self._layout.volume(name).glob(pattern)))
             with path.open("r+b") as file:
-                at = dice.randrange(file.seek(0, os.SEEK_END))
+                offset = dice.randrange(file.seek(0, os.SEEK_END))
                 if dice.random() < 0.5:
-                    file.truncate(at)
+                    file.truncate(offset)
                 else:
-                    os.pwrite(file.fileno(), bytes([os.pread(file.fileno(), 1, at)[0] ^ 0xFF]), at)
+                    (byte,) = os.pread(file.fileno(), 1, offset)
+                    os.pwrite(file.fileno(), bytes([byte ^ 0xFF]), offset)
             self._kill_these([name])
 
     # --- clocks ------------------------------------------------------------------------------
 
     async def _jump_clock(self, name: str, dice: Random) -> None:
         """Set the clock of a member wrong, or without a name, those of all processes."""
-        who = name or OTHERS
-        self._clocks.shift(dice.choice((-1, 1)) * round(_seconds(dice, 10, YEAR_S)), who)
+        target = name or OTHERS
+        direction = dice.choice((-1, 1))
+        self._clocks.shift(direction * round(_seconds(dice, 10, YEAR_S)), target)
         try:
             await asyncio.sleep(_seconds(dice, 0.5, 8.0))
         finally:
-            self._clocks.reset(who)
+            self._clocks.reset(target)
 
     # --- members and protocols ---------------------------------------------------------------
 
@@ -313,7 +320,7 @@ class LocalCluster:
         mode = next(self._modes)
         async with _in_time(f"the switch to {mode} did not happen"):
             changes.save(self._layout, SetMode(mode))
-            # Not the mode that runs: another fault can make Raft fail over at once.
+            # Wait for the setting, not the running mode: a fault can make Raft fail over at once.
             while control.newest_record(self._layout).settings.modes.first != mode:  # noqa: ASYNC110
                 await asyncio.sleep(0.1)
 
@@ -334,5 +341,5 @@ def _seconds(dice: Random, min_s: float, max_s: float) -> float:
     return math.exp(dice.uniform(math.log(min_s), math.log(max_s)))
 
 
-def _is_whole(status: ClusterStatus) -> bool:
+def _are_all_ready(status: ClusterStatus) -> bool:
     return is_available(status) and status.ready_replicas == len(status.members)

@@ -62,12 +62,12 @@ class Logs:
         return problems
 
     def _is_planned(self, ended: re.Match[str]) -> bool:
-        name, code, number = ended.groups()
-        if number == str(SIGKILL) and self._kills[name]:
+        name, code, signal_number = ended.groups()
+        if signal_number == str(SIGKILL) and self._kills[name]:
             self._kills[name] -= 1
             return True
         # Only the supervisor sends SIGTERM. A member that is still starting cannot handle it yet.
-        return code == "0" or number == str(SIGTERM) or name in self._excused
+        return code == "0" or signal_number == str(SIGTERM) or name in self._excused
 
     def _added(self, path: Path) -> list[str]:
         """The lines added since the last read, including rotated ones (`files.rotate`)."""
@@ -78,9 +78,12 @@ class Logs:
         if rotated_ns != known_ns:
             before = _after(older, offset)
             offset = 0
-        whole = _after(path, offset).rpartition(b"\n")[0]
-        self._read[path] = (offset + len(whole) + bool(whole), rotated_ns)
-        return (before + whole).decode("utf-8", "replace").splitlines()
+        # A last line without its newline is still being written.
+        complete, _, _ = _after(path, offset).rpartition(b"\n")
+        if complete:
+            offset += len(complete) + 1
+        self._read[path] = (offset, rotated_ns)
+        return (before + complete).decode("utf-8", "replace").splitlines()
 
 
 def _after(path: Path, offset: int) -> bytes:

@@ -13,6 +13,7 @@ from dwcp_operator.local.layout import Layout, open_layout
 from dwcp_operator.local.processes import find_members, is_alive
 
 CONNECTIONS: Final = Path("/proc/net/tcp")
+INODE_COLUMN: Final = 9
 
 
 class Processes:
@@ -31,11 +32,12 @@ class Processes:
 
     def owner_of(self, port: int, to: int) -> str:
         """The member that holds the connection between these two local ports, or ""."""
-        ends = f"0100007F:{port:04X} 0100007F:{to:04X}"
+        ends = f"0100007F:{port:04X} 0100007F:{to:04X}"  # 127.0.0.1, as the kernel prints it
         lines = CONNECTIONS.read_text(encoding="ascii").splitlines()
-        socket = next((f"socket:[{line.split()[9]}]" for line in lines if ends in line), None)
-        if socket is None:
+        connection = next((line for line in lines if ends in line), None)
+        if connection is None:
             return ""
+        socket = f"socket:[{connection.split()[INODE_COLUMN]}]"
         owner = self._holder(socket)
         if not owner:
             self._search()  # it was started a moment ago
@@ -52,5 +54,6 @@ class Processes:
         return ""
 
     def _search(self) -> None:
-        names = [member.name for member in open_layout(self._layout.root)[1].members]
+        _, cluster, _ = open_layout(self._layout.root)
+        names = [member.name for member in cluster.members]
         self._processes = find_members(self._layout, names)

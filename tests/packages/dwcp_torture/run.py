@@ -154,9 +154,9 @@ class Run:
         except TortureError as error:
             self._log(f"cannot look for crashes: {error}")
 
-    def _log(self, what: str) -> None:
+    def _log(self, message: str) -> None:
         now = datetime.now(UTC).isoformat(timespec="milliseconds")
-        self._append(FAULTS, f"{now} {what}\n".encode())
+        self._append(FAULTS, f"{now} {message}\n".encode())
 
     def _append(self, name: str, line: bytes) -> None:
         with (self._root / name).open("ab") as file:

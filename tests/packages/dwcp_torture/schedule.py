@@ -169,31 +169,34 @@ class Schedule:
         while time.monotonic() < until_s:
             members = sorted(await self._cluster.members())
             async with asyncio.TaskGroup() as group:
-                for row in self._turn(members):
-                    group.create_task(self._inject(row, Random(self._dice.random())))
+                for sequence in self._turn(members):
+                    group.create_task(self._inject(sequence, Random(self._dice.random())))
             await self._wait_until_healed()
 
     def _turn(self, members: Sequence[str]) -> list[list[tuple[Fault, str]]]:
         """Sequences of faults that run concurrently. Each breaks at most one member."""
-        rows: list[list[tuple[Fault, str]]] = [[]]  # the first one breaks none
+        without_victim: list[tuple[Fault, str]] = []
+        sequences = [without_victim]
         # With more broken members than the cluster tolerates, a stall would prove nothing.
-        for victim in self._dice.sample(members, self._dice.randint(1, self._cluster.tolerated)):
-            rows.append([])
+        victims = self._dice.sample(members, self._dice.randint(1, self._cluster.tolerated))
+        for broken_count, victim in enumerate(victims, 1):
+            sequence: list[tuple[Fault, str]] = []
+            sequences.append(sequence)
             for _ in range(self._dice.randint(1, IN_A_ROW_MAX)):
                 fault = self._next()
-                is_beyond_f = fault.corrupts and len(rows) - 1 > faults(len(members))
+                is_beyond_f = fault.corrupts and broken_count > faults(len(members))
                 if fault.scope is Scope.ALL or is_beyond_f:
-                    if fault.scope is Scope.ALL and not any(rows):
+                    if fault.scope is Scope.ALL and not any(sequences):
                         return [[(fault, "")]]
                     self._deck.append(fault)  # it comes first in the next turn
-                    return rows
+                    return sequences
                 if fault.scope is Scope.NOBODY:
-                    rows[0].append((fault, ""))
+                    without_victim.append((fault, ""))
                     continue
-                rows[-1].append((fault, victim))
+                sequence.append((fault, victim))
                 if fault.ends_process:
                     break
-        return rows
+        return sequences
 
     def _next(self) -> Fault:
         if not self._deck:
@@ -201,13 +204,13 @@ class Schedule:
             self._dice.shuffle(self._deck)
         return self._deck.pop()
 
-    async def _inject(self, row: Sequence[tuple[Fault, str]], dice: Random) -> None:
-        for fault, member in row:
+    async def _inject(self, sequence: Sequence[tuple[Fault, str]], dice: Random) -> None:
+        for fault, member in sequence:
             injected = self._tally.begin(fault.name, member)
-            what = f"{fault.name} {member}".rstrip()
-            self._log(f"{what}: begins")
+            label = f"{fault.name} {member}".rstrip()
+            self._log(f"{label}: begins")
             await fault.inject(member, dice)
-            self._log(f"{what}: ended")
+            self._log(f"{label}: ended")
             injected.ended_s = time.monotonic()
 
     async def _wait_until_healed(self) -> None:

@@ -47,7 +47,8 @@ def _own_port(root: Path, member: str) -> int:
     file = root / "proxied" / member
     if not file.exists():
         others = {int(other.read_bytes()) for other in file.parent.iterdir()}
-        (port,) = ports.choose(1, taken=open_layout(root)[1].taken_ports | others)
+        _, cluster, _ = open_layout(root)
+        (port,) = ports.choose(1, taken=cluster.taken_ports | others)
         replace_file(file, str(port).encode(), sync=False)
     return int(file.read_bytes())
 
@@ -56,13 +57,15 @@ def _main() -> int:
     root = Path(sys.argv[sys.argv.index("--data") + 1])
     start = MemberProcesses.start
 
-    def patched(self: MemberProcesses, member: MemberPorts, command: list[str], **how: Any) -> None:
+    def patched(
+        self: MemberProcesses, member: MemberPorts, command: list[str], **options: Any
+    ) -> None:
         if (root / "proxied").exists():
             member = msgspec.structs.replace(member, peer_port=_own_port(root, member.name))
             command[command.index("--peer-listen") + 1] = member.peer_address
         if (strategy := root / "lies" / member.name).exists():
             command = lying(command, strategy.read_text(encoding="utf-8"))
-        start(self, member, command, **how)
+        start(self, member, command, **options)
 
     with patch.object(MemberProcesses, "start", patched):
         return supervisor.main()
