@@ -89,18 +89,16 @@ def main() -> int:
             print(f"{rule:{width}}  {row.result}")
         return 0
     if options.without and not options.terms:
-        return int(check(without(options.without), options.states))
+        holds = check(without(options.without), options.states)
+        return 1 if holds else 0
     checks = CHECKS
     if options.terms:
         liars = 0 if options.crash else faulty(options.members)
         off = frozenset({options.without} if options.without else ())
-        checks = (
-            Epoch(
-                Bounds(options.members, liars, options.terms, options.entries, options.pbft, off)
-            ),
-        )
+        bounds = Bounds(options.members, liars, options.terms, options.entries, options.pbft, off)
+        checks = (Epoch(bounds),)
     results = [check(model, options.states) for model in checks]
-    return int(not all(results))
+    return 0 if all(results) else 1
 
 
 if __name__ == "__main__":

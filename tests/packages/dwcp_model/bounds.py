@@ -43,7 +43,7 @@ class Bounds:
 
     def smaller_if(self, rule: str) -> int:
         """The quorum, or one member less if `rule` is switched off."""
-        return self.quorum - (rule in self.off)
+        return self.quorum - 1 if rule in self.off else self.quorum
 
     def __str__(self) -> str:
         """Describe what is searched, in one line."""

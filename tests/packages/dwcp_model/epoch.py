@@ -54,19 +54,22 @@ class Epoch:
         """Yield every possible next state, with a description of the step."""
         signed = liars.signed_logs(state, self.bounds)
         prepared_logs = liars.prepared_logs(state, self.bounds)
-        yield from self.new_views(state) if self.bounds.pbft else self.elections(state, signed)
+        if self.bounds.pbft:
+            yield from self.new_views(state)
+        else:
+            yield from self.elections(state, signed)
         yield from broken.steps(state, self.bounds)
         for index, member in enumerate(state.members):
             name = f"Member {index + 1}"
             yield from self.appends(state, index, member)
-            for log in signed[1:]:
+            for log in signed[1:]:  # the first one is empty
                 term = last_term(log)
                 if term not in member.leads and (new := rules.ack(member, term, log, self.off)):
                     yield f"{name} acks {show(log)}.", state.change(index, new)
             for prepared in prepared_logs:
-                if prepared not in member.cert_acks and (
-                    new := rules.cert_ack(member, prepared, self.off)
-                ):
+                if prepared in member.cert_acks:
+                    continue
+                if new := rules.cert_ack(member, prepared, self.off):
                     yield f"{name} cert-acks {show(prepared)}.", state.change(index, new)
 
     def appends(self, state: State, index: int, member: Member) -> Iterator[Step]:
@@ -75,7 +78,8 @@ class Epoch:
         leader = state.leaders[term - 1]
         if term in member.leads and leader and liars.elected(state, term, self.bounds):
             assert leader.start is not None
-            log = (member.log if last_term(member.log) == term else leader.start) + f"{term}A"
+            base = member.log if last_term(member.log) == term else leader.start
+            log = f"{base}{term}A"
             new = rules.ack(member, term, log, self.off)
             if new and len(log) <= self.bounds.entries * ENTRY:
                 yield f"Member {index + 1} appends {show(log)}.", state.change(index, new)
@@ -94,11 +98,12 @@ class Epoch:
                         )
                     continue
                 if new := rules.stand(member, term, self.off):
-                    changed = state.change(index, new).lead(
-                        term, Leader(lies=False, start=member.log)
-                    )
+                    candidate = Leader(lies=False, start=member.log)
+                    changed = state.change(index, new).lead(term, candidate)
                     yield f"{name} asks for votes in term {term}.", changed
-                for log in signed if self.bounds.liars else ():
+                if not self.bounds.liars:
+                    continue
+                for log in signed:
                     if last_term(log) < term and (new := rules.vote(member, term, log, self.off)):
                         changed = state.change(index, new).lead(term, Leader(lies=True, start=log))
                         sentence = f"A liar asks for votes in term {term} with {show(log)}."

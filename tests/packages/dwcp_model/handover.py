@@ -63,15 +63,19 @@ class HandOver:
         for lying in self.liars(everyone):
             counts = tuple(len(group & lying) for group in self.groups)
             honest = [name for name in everyone if name not in lying]
-            for holders in combinations([n for n in honest if n in self.groups[0]], kept):
-                nodes = tuple(Node(self.epochs(n), int(n in holders)) for n in honest)
+            old_members = [name for name in honest if name in self.groups[0]]
+            for holders in combinations(old_members, kept):
+                nodes = tuple(
+                    Node(self.epochs(name), holds=int(name in holders)) for name in honest
+                )
                 names = ", ".join(map(chr, sorted(lying))) or "none"
                 yield f"Epoch 1 is decided. Liars: {names}.", State(1, counts, nodes)
 
     def liars(self, everyone: list[int]) -> Iterator[frozenset[int]]:
         """All choices of liars, at most f in each epoch. Subsets add nothing, so skip them."""
         maximal: list[frozenset[int]] = []
-        for count in range(sum(faulty(len(group)) for group in self.groups), -1, -1):
+        liars_max = sum(faulty(len(group)) for group in self.groups)
+        for count in range(liars_max, -1, -1):
             for lying in map(frozenset, combinations(everyone, count)):
                 if any(lying < larger for larger in maximal):
                     continue

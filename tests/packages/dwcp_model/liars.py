@@ -21,7 +21,7 @@ VALUES = "AB"  # what a lying leader proposes to different members
 
 
 def elected(state: State, term: int, bounds: Bounds) -> bool:
-    """Whether the leader of `term` has its EC. The epoch's record is the EC of term 1."""
+    """Whether the leader of `term` has an election certificate. Term 1 needs none."""
     leader = state.leaders[term - 1]
     if not leader:
         return False
@@ -33,7 +33,7 @@ def elected(state: State, term: int, bounds: Bounds) -> bool:
 
 
 def signed_logs(state: State, bounds: Bounds, terms: int | None = None) -> tuple[Log, ...]:
-    """All logs whose entries were signed by leaders with an EC, up to some term."""
+    """All logs whose entries were signed by elected leaders, up to some term."""
     logs = [EMPTY]
     heard = _heard(state)
     for term in range(1, (terms or bounds.terms) + 1):
@@ -83,9 +83,11 @@ def prepared_logs(state: State, bounds: Bounds) -> tuple[Log, ...]:
 
 def view_starts(state: State, term: int, bounds: Bounds) -> tuple[Log, ...]:
     """Every start of a view that some quorum of VIEW-CHANGEs proves."""
-    asked = [shown for m in state.members for view, shown in m.view_changes if view == term]
+    statements = [
+        shown for member in state.members for view, shown in member.view_changes if view == term
+    ]
     quorum = bounds.smaller_if("quorum-of-view-changes")
-    if len(asked) < quorum:
+    if len(statements) < quorum:
         return ()
     logs = signed_logs(state, bounds, term - 1)
     if "view-starts-by-recover" in bounds.off:
@@ -93,7 +95,7 @@ def view_starts(state: State, term: int, bounds: Bounds) -> tuple[Log, ...]:
     known = tuple(
         prepared for prepared in prepared_logs(state, bounds) if last_term(prepared) < term
     )
-    outcomes = recovered(tuple(sorted(asked)), quorum, logs, known, bounds)
+    outcomes = recovered(tuple(sorted(statements)), quorum, logs, known, bounds)
     return tuple(sorted({start for start, _ in outcomes}))
 
 
@@ -122,7 +124,7 @@ def recovered(
 def with_lies(
     truth: frozenset[Statement], logs: tuple[Log, ...], certified: tuple[Log, ...], bounds: Bounds
 ) -> Recovered:
-    """The same for one choice of honest statements."""
+    """Like `recovered`, for one choice of honest statements."""
     lies = [Statement(log, prepared) for log, prepared in product(logs, (EMPTY, *certified))]
     outcomes: set[tuple[Log, frozenset[Log]]] = set()
     for lied in combinations_with_replacement(lies, bounds.liars):
@@ -138,4 +140,4 @@ def sealed_logs(state: State, bounds: Bounds) -> tuple[Log, ...]:
         return signed_logs(state, bounds)
     entries = [f"{term}{value}" for term in range(1, bounds.terms + 1) for value in VALUES]
     lengths = range(bounds.entries + 1)
-    return tuple("".join(log) for n in lengths for log in product(entries, repeat=n))
+    return tuple("".join(log) for length in lengths for log in product(entries, repeat=length))

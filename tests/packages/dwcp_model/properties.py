@@ -32,7 +32,9 @@ def final_logs(state: State, committed: tuple[Log, ...], bounds: Bounds) -> tupl
     quorum = bounds.smaller_if("quorum-of-cert-acks")
     members = state.members
     return tuple(
-        log for log in committed if sum(confirms(m, log, bounds) for m in members) >= quorum
+        log
+        for log in committed
+        if sum(confirms(member, log, bounds) for member in members) >= quorum
     )
 
 
@@ -63,7 +65,9 @@ def lost_entries(
     """
     if not committed:
         return
-    seals = tuple(sorted(m.seal or rules.statement(m, bounds.off) for m in state.members))
+    seals = tuple(
+        sorted(member.seal or rules.statement(member, bounds.off) for member in state.members)
+    )
     quorum = bounds.smaller_if("quorum-of-seals")
     logs = liars.sealed_logs(state, bounds)
     for start, shown in liars.recovered(seals, quorum, logs, committed, bounds):
@@ -97,15 +101,18 @@ def convicted_honest_leaders(state: State) -> Iterator[str]:
 
 def blocked_elections(state: State, bounds: Bounds) -> Iterator[str]:
     """If the liars are silent, all others can elect one of them, or they hold a proof of lying."""
-    members = [m for m in state.members if not m.seal]
+    members = [member for member in state.members if not member.seal]
     if bounds.pbft or len(members) < bounds.honest:
         return
     term = bounds.terms + 1
-    if any(all(rules.vote(m, term, c.log, bounds.off) for m in members) for c in members):
-        return
-    held = {log for m in members for log in (m.log, m.prepared)}
+    for candidate in members:
+        if all(rules.vote(voter, term, candidate.log, bounds.off) for voter in members):
+            return
+    held = {log for member in members for log in (member.log, member.prepared)}
     if not any(convicts(log, other) for log in held for other in held):
-        yield "Nobody can be elected, and nothing proves that a leader lied: " + "; ".join(
-            f"one member holds {show(m.log)} and a prepared certificate for {show(m.prepared)}"
-            for m in members
+        descriptions = "; ".join(
+            f"one member holds {show(member.log)} "
+            f"and a prepared certificate for {show(member.prepared)}"
+            for member in members
         )
+        yield f"Nobody can be elected, and nothing proves that a leader lied: {descriptions}"

@@ -63,7 +63,9 @@ class Record:
         self.off = off
         values = [f"1{value}" for value in "ARMO"]
         self.logs = [
-            "".join(log) for n in range(1, entries + 1) for log in product(values, repeat=n)
+            "".join(log)
+            for length in range(1, entries + 1)
+            for log in product(values, repeat=length)
         ]
 
     def __str__(self) -> str:
@@ -110,11 +112,12 @@ class Record:
             seals, BOUNDS.quorum, ("", *self.logs), prepared_logs, BOUNDS
         ):
             proven = any(convicts(log, other) for log in shown for other in shown)
-            for panic in (False, True) if can_switch else (True,):
-                chosen = choose(start, failed=panic or proven, asked=state.asked, off=self.off)
-                if wrong := mistake(chosen, failed=panic or proven, asked=state.asked):
-                    how = "PANICs" if panic else "a SWITCH"
-                    return f"The epoch ends by {how}, the next starts with {show(start)}: {wrong}"
+            endings = (False, True) if can_switch else (True,)
+            for by_panics in endings:
+                chosen = choose(start, failed=by_panics or proven, asked=state.asked, off=self.off)
+                if problem := mistake(chosen, failed=by_panics or proven, asked=state.asked):
+                    how = "PANICs" if by_panics else "a SWITCH"
+                    return f"The epoch ends by {how}, the next starts with {show(start)}: {problem}"
         return None
 
 

@@ -71,7 +71,7 @@ def stand(me: Member, term: int, off: Off = frozenset()) -> Member | None:
 def ack(me: Member, term: int, log: Log, off: Off = frozenset()) -> Member | None:
     """ACK the last entry of `log`, which the leader of `term` signed.
 
-    The caller has checked the term's EC and that the chain links back to the start it names.
+    The caller has checked the term's election certificate, and that `log` extends the term's start.
     """
     # An ack after the SEAL could commit an entry that the next epoch never learns of.
     if me.seal and "no-ack-after-seal" not in off:
@@ -101,9 +101,8 @@ def cert_ack(me: Member, prepared: Log, off: Off = frozenset()) -> Member | None
     # replace the entry.
     if last_term(prepared) != me.term and "cert-ack-in-current-term" not in off:
         return None
-    if (
-        prepared not in me.acks or not extends(me.log, prepared)
-    ) and "cert-ack-needs-own-ack" not in off:
+    has_acked = prepared in me.acks and extends(me.log, prepared)
+    if not has_acked and "cert-ack-needs-own-ack" not in off:
         return None
     highest = max(me.prepared, prepared, key=newness)
     return me._replace(prepared=highest, cert_acks=signed(me.cert_acks, prepared))
@@ -133,8 +132,8 @@ def recover(statements: Iterable[Statement], off: Off = frozenset()) -> list[Log
     returns all of them: each must be safe.
     """
     shown = list(statements)
-    logs = {s.log for s in shown} | {s.prepared for s in shown if s.prepared}
-    certified = {s.prepared for s in shown if s.prepared}
+    certified = {stated.prepared for stated in shown if stated.prepared}
+    logs = {stated.log for stated in shown} | certified
     if certified and "recover-term-before-prepared" in off:
         logs = {log for log in logs if extends(log, max(certified, key=newness))}
     if "recover-newest-term" not in off:

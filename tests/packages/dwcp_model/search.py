@@ -53,40 +53,45 @@ class Result:
 
 def search(model: Model[State], states_max: int = STATES_MAX) -> Result:
     """Visit all states that `model` can reach, until one has a violation."""
-    before: dict[State, State | None] = {}
+    predecessors: dict[State, State | None] = {}
     level = []
     for _, state in model.starts():
         first = model.canonical(state)
-        before[first] = None
+        predecessors[first] = None
         level.append(first)
     while level:
         following = []
         for state in level:
             if violation := model.violation(state):
-                counterexample = tuple(_counterexample(model, before, state))
+                counterexample = tuple(_counterexample(model, predecessors, state))
                 return Result(
-                    len(before), exhausted=False, violation=violation, counterexample=counterexample
+                    len(predecessors),
+                    exhausted=False,
+                    violation=violation,
+                    counterexample=counterexample,
                 )
             for _, reached in model.steps(state):
-                name = model.canonical(reached)
-                if name not in before:
-                    before[name] = state
-                    following.append(name)
-            if len(before) > states_max:
-                return Result(len(before), exhausted=False)
+                canonical = model.canonical(reached)
+                if canonical not in predecessors:
+                    predecessors[canonical] = state
+                    following.append(canonical)
+            if len(predecessors) > states_max:
+                return Result(len(predecessors), exhausted=False)
         level = following
-    return Result(len(before), exhausted=True)
+    return Result(len(predecessors), exhausted=True)
 
 
 def _counterexample(
-    model: Model[State], before: dict[State, State | None], end: State
+    model: Model[State], predecessors: dict[State, State | None], end: State
 ) -> Iterator[str]:
     """Replay the path to `end` with the members' original names."""
     path = [end]
-    while (earlier := before[path[-1]]) is not None:
+    while (earlier := predecessors[path[-1]]) is not None:
         path.append(earlier)
     possible: Iterable[tuple[str, State]] = model.starts()
-    for name in reversed(path):
-        sentence, state = next(step for step in possible if model.canonical(step[1]) == name)
+    for canonical in reversed(path):
+        sentence, state = next(
+            (sentence, state) for sentence, state in possible if model.canonical(state) == canonical
+        )
         yield sentence
         possible = model.steps(state)

@@ -7,12 +7,14 @@ site keeps all that others have signed, and signs anything itself.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import pairwise
 from typing import NamedTuple
 
 from dwcp_model.rules import Off
 
 QUORUM = 3
 POLICIES = (1, 2, 3)
+LISTS_MAX = 5
 CHANGES_MAX = 2
 """How often a site may change its list under one policy."""
 
@@ -35,8 +37,11 @@ class Governed(NamedTuple):
 
     def mark(self, **marks: bool) -> Governed:
         """The state after something has happened to all approvals."""
-        marked = (sorted(one._replace(**marks) for one in own) for own in self.approvals)
-        return self._replace(approvals=tuple(map(tuple, marked)))
+        by_site = []
+        for approvals in self.approvals:
+            marked = sorted(approval._replace(**marks) for approval in approvals)
+            by_site.append(tuple(marked))
+        return self._replace(approvals=tuple(by_site))
 
 
 class Approvals:
@@ -58,20 +63,23 @@ class Approvals:
         """The honest sites are interchangeable."""
         return state._replace(approvals=tuple(sorted(state.approvals)))
 
-    def counts(self, one: Approval, old: int, new: int) -> bool:
+    def counts(self, approval: Approval, old: int, new: int) -> bool:
         """Whether members count an approval for this step."""
         return (
-            (one.old == old or "approval-names-old-policy" in self.off)
-            and (one.new == new or "approval-names-new-policy" in self.off)
-            and (not one.is_expired or "approvals-expire" in self.off)
+            (approval.old == old or "approval-names-old-policy" in self.off)
+            and (approval.new == new or "approval-names-new-policy" in self.off)
+            and (not approval.is_expired or "approvals-expire" in self.off)
         )
 
     def is_valid(self, state: Governed, new: int) -> bool:
         """Whether the hostile site can put together an order that members accept."""
         votes = QUORUM if "site-counts-once" in self.off else 1
-        votes += sum(any(self.counts(a, state.policy, new) for a in own) for own in state.approvals)
+        for approvals in state.approvals:
+            if any(self.counts(approval, state.policy, new) for approval in approvals):
+                votes += 1
+        needed = QUORUM - 1 if "quorum-of-sites" in self.off else QUORUM
         rises = new > state.policy or "policy-versions-rise" in self.off
-        return rises and votes >= QUORUM - ("quorum-of-sites" in self.off)
+        return rises and votes >= needed
 
     def steps(self, state: Governed) -> Iterator[tuple[str, Governed]]:
         """Yield every possible next state, with a description of the step."""
@@ -110,7 +118,7 @@ class Lists:
 
     def __str__(self) -> str:
         """Describe what is searched, in one line."""
-        return "A site changes its clients, lists: 5"
+        return f"A site changes its clients, lists: {LISTS_MAX}"
 
     def starts(self) -> Iterator[tuple[str, Listed]]:
         """The first list is in force."""
@@ -124,22 +132,27 @@ class Lists:
         """Yield every possible next state, with a description of the step."""
         signed = state.signed
         last = state.in_force[-1]
-        for client in "ABC" if len(signed) < 5 else "":
-            yield f"It signs a list with client {client}.", state._replace(signed=signed + client)
-        for at, client in enumerate(signed):
-            is_later = at > last or "list-expires-later" in self.off
+        if len(signed) < LISTS_MAX:
+            for client in "ABC":
+                yield (
+                    f"It signs a list with client {client}.",
+                    state._replace(signed=signed + client),
+                )
+        for position, client in enumerate(signed):
+            is_later = position > last or "list-expires-later" in self.off
             if is_later and (client != signed[last] or "list-differs" in self.off):
                 yield (
-                    f"The hostile site sends list {at + 1}.",
-                    Listed(signed, (*state.in_force, at)),
+                    f"The hostile site sends list {position + 1}.",
+                    Listed(signed, (*state.in_force, position)),
                 )
 
     def violation(self, state: Listed) -> str | None:
         """Compare the changes with those that the site has asked for."""
         if state.in_force[-1] < max(state.in_force):
             return "A revoked client is back."
-        asked = sum(a != b for a, b in zip(state.signed, state.signed[1:], strict=False))
-        return "A replay has used up a change." if len(state.in_force) - 1 > asked else None
+        requested = sum(before != after for before, after in pairwise(state.signed))
+        carried_out = len(state.in_force) - 1
+        return "A replay has used up a change." if carried_out > requested else None
 
 
 class Evicting(NamedTuple):

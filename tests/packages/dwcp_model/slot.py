@@ -19,6 +19,16 @@ Vote = str
 NONE: Vote = ""
 
 
+def view_of(vote: Vote) -> int:
+    """The view of a vote: 1 for "1B"."""
+    return int(vote[0])
+
+
+def value_of(vote: Vote) -> str:
+    """The value of a vote: "B" for "1B"."""
+    return vote[1]
+
+
 class Voter(NamedTuple):
     """An honest member."""
 
@@ -32,8 +42,8 @@ class Voter(NamedTuple):
 
 def prepare(me: Voter, vote: Vote) -> Voter | None:
     """PREPARE the primary's proposal: one value per view, and none below the current view."""
-    view = int(vote[0])
-    if view < me.view or any(int(other[0]) == view for other in me.prepares):
+    view = view_of(vote)
+    if view < me.view or any(view_of(other) == view for other in me.prepares):
         return None
     return me._replace(view=view, prepares=(*me.prepares, vote))
 
@@ -42,7 +52,7 @@ def commit(me: Voter, vote: Vote, off: Off = frozenset()) -> Voter | None:
     """COMMIT what a quorum prepared. The certificate is on disk first."""
     if vote not in me.prepares or vote in me.commits:
         return None
-    if int(vote[0]) != me.view and "commit-in-current-view" not in off:
+    if view_of(vote) != me.view and "commit-in-current-view" not in off:
         return None
     return me._replace(prepared=(*me.prepared, vote), commits=(*me.commits, vote))
 
@@ -85,21 +95,23 @@ class Slot:
         """Sort the members, because they are interchangeable."""
         return tuple(sorted(state))
 
-    def same(self, vote: Vote) -> Vote:
+    def counted_as(self, vote: Vote) -> Vote:
         """The value for which a vote counts. Records A and B start with the same log."""
         return vote.replace("B", "A") if "vote-for-whole-record" in self.off else vote
 
     def is_prepared(self, state: State, vote: Vote) -> bool:
         """Whether a quorum prepared this value in this view."""
-        votes = [{self.same(other) for other in m.prepares} for m in state]
-        return sum(self.same(vote) in own for own in votes) >= self.quorum
+        votes = [{self.counted_as(other) for other in member.prepares} for member in state]
+        return sum(self.counted_as(vote) in own for own in votes) >= self.quorum
 
     def allowed(self, state: State, view: int) -> set[str]:
         """The values that some quorum of VIEW-CHANGEs lets the primary of `view` propose."""
         everything = set(self.values)
         if view == 0 or "new-view-needs-view-changes" in self.off:
             return everything
-        asked = [shown for m in state for wanted, shown in m.view_changes if wanted == view]
+        asked = [
+            shown for member in state for wanted, shown in member.view_changes if wanted == view
+        ]
         votes = [f"{earlier}{value}" for earlier in range(view) for value in self.values]
         if "certificates-are-checked" not in self.off:
             votes = [vote for vote in votes if self.is_prepared(state, vote)]
@@ -112,7 +124,7 @@ class Slot:
     def offers(self, state: State, view: int) -> list[Vote]:
         """The proposals of the primary of `view`. One value stands for all unprepared ones."""
         allowed = self.allowed(state, view)
-        heard = {vote[1] for m in state for vote in m.prepares}
+        heard = {value_of(vote) for member in state for vote in member.prepares}
         values = sorted(allowed & heard) + sorted(allowed - heard)[:1]
         return [f"{view}{value}" for value in values]
 
@@ -120,9 +132,9 @@ class Slot:
         """NEW-VIEW: the value prepared in the highest view, or any if nothing was prepared."""
         if not shown:
             return set(self.values)
-        highest = max(vote[0] for vote in shown)
-        every = "new-view-takes-highest" in self.off
-        return {vote[1] for vote in shown if every or vote[0] == highest}
+        highest = max(map(view_of, shown))
+        takes_any = "new-view-takes-highest" in self.off
+        return {value_of(vote) for vote in shown if takes_any or view_of(vote) == highest}
 
     def steps(self, state: State) -> Iterator[Step]:
         """Yield every possible next state, with a description of the step."""
@@ -138,30 +150,27 @@ class Slot:
         """Everything that one member can do next."""
         for vote in chain.from_iterable(offers):
             if new := prepare(me, vote):
-                yield f"prepares {vote[1]} in view {vote[0]}", new
+                yield f"prepares {value_of(vote)} in view {view_of(vote)}", new
         for vote in me.prepares:
             if self.is_prepared(state, vote) and (new := commit(me, vote, self.off)):
-                yield f"commits {vote[1]} in view {vote[0]}", new
+                yield f"commits {value_of(vote)} in view {view_of(vote)}", new
         for view in range(1, self.views):
             if new := view_change(me, view, self.off):
-                shown = new.view_changes[-1][1] or "nothing"
-                yield f"sends VIEW-CHANGE({view}) and shows {shown}", new
+                _, shown = new.view_changes[-1]
+                yield f"sends VIEW-CHANGE({view}) and shows {shown or 'nothing'}", new
         if "prepared-on-disk" in self.off and not any(member.crashed for member in state):
             yield "restarts without its certificate", me._replace(prepared=(), crashed=True)
 
     def violation(self, state: State) -> str | None:
         """Only one record may be decided."""
-        committed = {vote for m in state for vote in m.commits}
-        votes = [{self.same(vote) for vote in m.commits} for m in state]
+        committed = {vote for member in state for vote in member.commits}
+        votes = [{self.counted_as(vote) for vote in member.commits} for member in state]
         decided = [
             vote
             for vote in sorted(committed)
-            if sum(self.same(vote) in own for own in votes) >= self.quorum
+            if sum(self.counted_as(vote) in own for own in votes) >= self.quorum
         ]
-        if len({vote[1] for vote in decided}) < 2:
+        if len(set(map(value_of, decided))) < 2:
             return None
-        return (
-            "Two records are decided: "
-            + " and ".join(f"{v[1]} in view {v[0]}" for v in decided)
-            + "."
-        )
+        decisions = " and ".join(f"{value_of(vote)} in view {view_of(vote)}" for vote in decided)
+        return f"Two records are decided: {decisions}."
