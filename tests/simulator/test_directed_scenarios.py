@@ -11,8 +11,8 @@ from dataclasses import dataclass
 import pytest
 
 from dwcp_sim.bugs.bug_hunt import Setting
+from dwcp_sim.faults import Crash, Cut, Fault, Lose, Refresh, Replace, Resize, SendPanics, Switch
 from dwcp_sim.run import Report, Simulation
-from dwcp_sim.scenario import Crash, Cut, Fault, Lose, Refresh, Replace, Resize, SendPanics, Switch
 from dwcp_sim.world.network import Link
 from support.factor import scaled
 

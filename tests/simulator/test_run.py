@@ -10,10 +10,7 @@ from dwcp.wire.records import Protocol
 from dwcp_replica.consensus.coverage import REACHED
 from dwcp_sim.bugs.bug_hunt import Setting
 from dwcp_sim.campaign import FailedRun, Summary, campaign, write_summary
-from dwcp_sim.liars.registry import LIARS, LIARS_OF
-from dwcp_sim.page import marks
-from dwcp_sim.run import Report, Simulation, simulate
-from dwcp_sim.scenario import (
+from dwcp_sim.faults import (
     Crash,
     Cut,
     DamageLog,
@@ -33,8 +30,11 @@ from dwcp_sim.scenario import (
     Slow,
     Stop,
     Switch,
-    derive,
 )
+from dwcp_sim.liars.registry import LIARS, LIARS_OF
+from dwcp_sim.page import marks
+from dwcp_sim.run import Report, Simulation, simulate
+from dwcp_sim.scenario import derive
 from support.factor import scaled
 
 FREQUENT = {

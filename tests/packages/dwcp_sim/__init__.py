@@ -7,6 +7,7 @@ checked. A failure prints a single command that repeats it, and can be reduced t
 |---|---|
 | `world` | virtual time, the network, disks, and the members' machines |
 | `liars` | the ways in which up to f members lie |
+| `faults` | crashes, broken links, damaged disks, and orders of the admin |
 | `scenario` | everything that a seed determines, as data |
 | `clients` | the clients and the admin |
 | `checks` | the guarantees of the cluster, of each member, and to the clients |

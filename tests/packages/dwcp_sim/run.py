@@ -33,15 +33,35 @@ from dwcp.wire.signing import Signer
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.effects import Alarm, FromPeer, HandOver
 from dwcp_replica.consensus.raft.state import RaftCore
-from dwcp_sim import scenario as plan
 from dwcp_sim.checks.checker import Checker, Violation
 from dwcp_sim.clients.admin import Admin
 from dwcp_sim.clients.client import Call, SimClient
 from dwcp_sim.clients.leases import IDS, VOTE_CENSOR, LeaseWorkload, VoteCensor, keep_voting
 from dwcp_sim.clients.workload import KEYS
+from dwcp_sim.faults import (
+    Crash,
+    Cut,
+    DamageLog,
+    Fault,
+    FillDisk,
+    Flap,
+    Hang,
+    Interrupt,
+    JumpClocks,
+    Lose,
+    LoseVolume,
+    Refresh,
+    Replace,
+    Resize,
+    RotateAdminKey,
+    SendPanics,
+    Slow,
+    Stop,
+    Switch,
+)
 from dwcp_sim.liars.delivery_lies import Twin
 from dwcp_sim.liars.registry import FORGETFUL, FUTURE_FLOOD, LIARS, TWINS
-from dwcp_sim.scenario import FAULTS_MS, Scenario
+from dwcp_sim.scenario import FAULTS_MS, Scenario, derive
 from dwcp_sim.world import limits
 from dwcp_sim.world.crypto import KeyRing, member_of
 from dwcp_sim.world.host import Host
@@ -88,7 +108,7 @@ class Report:
 
 def simulate(seed: int, n: int | None = None, operations: int = 20) -> Report:
     """Simulate the run of a seed. Raises Violation if a guarantee was broken."""
-    return Simulation(plan.derive(seed, n, operations)).run()
+    return Simulation(derive(seed, n, operations)).run()
 
 
 class Simulation:
@@ -296,7 +316,7 @@ class Simulation:
             if name == FUTURE_FLOOD:
                 self._later(MEMORY_EVERY_MS, self._check_memory)
             if name == FORGETFUL:
-                self.world.at(300 + 200 * member, self._start_fault, plan.Crash(member, 0, 50))
+                self.world.at(300 + 200 * member, self._start_fault, Crash(member, 0, 50))
 
     def _check_memory(self) -> None:
         self.checker.memory(self.hosts)
@@ -314,53 +334,53 @@ class Simulation:
                 delay_ms, delay_ms + jitter_ms, drop, network.duplicate, network.bytes_per_ms
             )
 
-    def _start_fault(self, fault: plan.Fault) -> None:
+    def _start_fault(self, fault: Fault) -> None:
         """Start a fault, and plan its end."""
         if not self._faults_over:
             self._inject(fault)
 
-    def _inject(self, fault: plan.Fault) -> None:
+    def _inject(self, fault: Fault) -> None:
         match fault:
-            case plan.Crash(member, _, down_ms):
+            case Crash(member, _, down_ms):
                 self._crash(self.hosts[member], down_ms)
-            case plan.DamageLog(member, _, down_ms, tail):
+            case DamageLog(member, _, down_ms, tail):
                 self._crash(self.hosts[member], down_ms)
                 self.hosts[member].disk.damage(tail=tail)
-            case plan.LoseVolume(member):
+            case LoseVolume(member):
                 self.hosts[member].remove()
-            case plan.Cut() | plan.Flap() | plan.Interrupt() | plan.Slow() | plan.Lose():
+            case Cut() | Flap() | Interrupt() | Slow() | Lose():
                 self._disturb_network(fault)
-            case plan.JumpClocks(members, _, for_ms, by_ms):
+            case JumpClocks(members, _, for_ms, by_ms):
                 self._shift_clocks(members, by_ms)
                 self._later(for_ms, self._shift_clocks, members, -by_ms)
-            case plan.Hang(member, _, for_ms):
+            case Hang(member, _, for_ms):
                 host = self.hosts[member]
                 until_ms = self.world.now_ms + for_ms
                 self.world.hung |= dict.fromkeys((host, host.disk, host.reads), until_ms)
-            case plan.FillDisk(member, _, for_ms):
+            case FillDisk(member, _, for_ms):
                 self.hosts[member].disk.fill()
                 self._later(for_ms, self.hosts[member].disk.free)
-            case plan.Stop(member, at_ms, down_ms):
+            case Stop(member, at_ms, down_ms):
                 self.hosts[member].feed(HandOver())
-                self._later(STOPPING_MS, self._start_fault, plan.Crash(member, at_ms, down_ms))
+                self._later(STOPPING_MS, self._start_fault, Crash(member, at_ms, down_ms))
             case _:
                 self._end_epoch(fault)
 
-    def _disturb_network(self, fault: plan.Fault) -> None:
+    def _disturb_network(self, fault: Fault) -> None:
         match fault:
-            case plan.Cut(members, _, for_ms):
+            case Cut(members, _, for_ms):
                 pairs = self._pairs(members, inbound=fault.inbound, outbound=fault.outbound)
                 self.world.cut(pairs)
                 self._later(for_ms, self.world.uncut, pairs)
-            case plan.Flap():
+            case Flap():
                 self._flap(fault)
-            case plan.Interrupt():
+            case Interrupt():
                 self._interrupt(fault)
-            case plan.Slow(member, _, for_ms, delay_ms):
+            case Slow(member, _, for_ms, delay_ms):
                 name = self.hosts[member].name
                 self.world.slow[name] = delay_ms
                 self._later(for_ms, self.world.slow.pop, name, None)
-            case plan.Lose(member, _, for_ms, kind):
+            case Lose(member, _, for_ms, kind):
                 lost = (self.hosts[member].name, kind)
                 self.world.lost_kinds.add(lost)
                 self._later(for_ms, self.world.lost_kinds.discard, lost)
@@ -369,7 +389,7 @@ class Simulation:
         for member in members:
             self.hosts[member].shift_wall_clock(by_ms)
 
-    def _flap(self, fault: plan.Flap) -> None:
+    def _flap(self, fault: Flap) -> None:
         name = self.hosts[fault.member].name
         others = [host.name for host in self.all_hosts if host.me in fault.others]
         pairs = [(other, name) for other in others]
@@ -379,29 +399,29 @@ class Simulation:
             self._later(after_ms, self.world.cut, pairs)
             self._later(min(after_ms + fault.down_ms, fault.for_ms), self.world.uncut, pairs)
 
-    def _interrupt(self, fault: plan.Interrupt) -> None:
+    def _interrupt(self, fault: Interrupt) -> None:
         """Cut a member off as soon as it holds a part of a new Raft leader's log."""
         host = self.hosts[fault.member]
         core = host.core._core if host.up else None
         if isinstance(core, RaftCore) and core.raft.staged is not None:
-            self._start_fault(plan.Cut((fault.member,), fault.at_ms, fault.for_ms))
+            self._start_fault(Cut((fault.member,), fault.at_ms, fault.for_ms))
         else:
             self._later(1, self._interrupt, fault)
 
-    def _end_epoch(self, fault: plan.Fault) -> None:
+    def _end_epoch(self, fault: Fault) -> None:
         """Start a fault that ends the epoch."""
         match fault:
-            case plan.Refresh():
+            case Refresh():
                 self.admin.refresh()
-            case plan.RotateAdminKey():
+            case RotateAdminKey():
                 self.admin.rotate(self._keys.signer(self._rng(repr(fault)).randbytes(32)))
-            case plan.Switch(protocol):
+            case Switch(protocol):
                 self.admin.switch(protocol)
-            case plan.Replace(member):
+            case Replace(member):
                 self._replace(self.hosts[member])
-            case plan.Resize(_, to):
+            case Resize(_, to):
                 self._resize(to)
-            case plan.SendPanics(members):
+            case SendPanics(members):
                 for member in members:
                     self.hosts[member].feed(Alarm())
 

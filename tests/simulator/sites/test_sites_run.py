@@ -19,8 +19,9 @@ from dwcp_sim.bugs.bug_hunt import Setting
 from dwcp_sim.bugs.site_bugs import contest
 from dwcp_sim.campaign import campaign, replay
 from dwcp_sim.command import sim
+from dwcp_sim.faults import SiteChange
 from dwcp_sim.liars.mutation import invented
-from dwcp_sim.scenario import SiteChange, SitePlan
+from dwcp_sim.scenario import SitePlan
 from dwcp_sim.sites.contest import Contest
 from dwcp_sim.sites.hostile import ATTACKS, ORDERS_ONLY
 from dwcp_sim.sites.run import SitesSimulation

@@ -43,9 +43,9 @@ from dwcp_runtime.wire.peer import (
 )
 from dwcp_runtime.wire.state import FetchCheckpoint, StableCheckpoint, StateChunk
 from dwcp_sim.bugs.bug_hunt import Setting
+from dwcp_sim.faults import Cut
 from dwcp_sim.liars.mutation import mutated as field_mutated
 from dwcp_sim.run import Simulation
-from dwcp_sim.scenario import Cut
 from dwcp_sim.world import limits
 from dwcp_sim.world.host import Host
 from dwcp_sim.world.network import Link

@@ -19,7 +19,8 @@ from dwcp_replica.consensus.state import convictions
 from dwcp_replica.store.basis import Basis
 from dwcp_sim.answers.scenarios import FORGER
 from dwcp_sim.bugs.bug_hunt import Patches, Setting
-from dwcp_sim.scenario import AnswerPlan, Crash, Cut, Replace
+from dwcp_sim.faults import Crash, Cut, Replace
+from dwcp_sim.scenario import AnswerPlan
 from dwcp_sim.world.network import Link
 
 

@@ -16,8 +16,9 @@ from dwcp_replica.consensus.core import Core
 from dwcp_sim.campaign import attempt
 from dwcp_sim.explore.scenes import ALL, explore
 from dwcp_sim.explore.search import Bound
+from dwcp_sim.faults import Fault
 from dwcp_sim.page import between, rewritten
-from dwcp_sim.scenario import AnswerPlan, Fault, Scenario, SitePlan, SmallStore, derive
+from dwcp_sim.scenario import AnswerPlan, Scenario, SitePlan, SmallStore, derive
 from dwcp_sim.world.network import Link, Machine
 
 

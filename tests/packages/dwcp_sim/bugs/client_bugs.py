@@ -20,7 +20,7 @@ from dwcp.wire.operations import EnvelopeFailure
 from dwcp_replica.store.sessions import Sessions
 from dwcp_replica.store.store import Outcome, Store
 from dwcp_sim.bugs.bug_hunt import Patches, Setting
-from dwcp_sim.scenario import Refresh
+from dwcp_sim.faults import Refresh
 from dwcp_sim.world.network import Link
 
 

@@ -6,8 +6,8 @@ from typing import Any, Final
 
 from dwcp_replica.consensus.state.cluster_clock import ClusterClock
 from dwcp_sim.bugs.bug_hunt import Patches, Setting
+from dwcp_sim.faults import JumpClocks
 from dwcp_sim.liars.clock_lies import FAST_CLOCK
-from dwcp_sim.scenario import JumpClocks
 
 
 def wall_clock_counts(patches: Patches) -> None:

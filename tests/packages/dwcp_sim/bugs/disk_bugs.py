@@ -11,7 +11,8 @@ from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.epochs.manager import EpochManager
 from dwcp_runtime.wire.switch import SwitchRequest
 from dwcp_sim.bugs.bug_hunt import Patches, Setting
-from dwcp_sim.scenario import FAULTS_MS, Lose, SmallStore
+from dwcp_sim.faults import Lose
+from dwcp_sim.scenario import FAULTS_MS, SmallStore
 from dwcp_sim.world.network import Link
 
 

@@ -28,8 +28,7 @@ from dwcp_replica.consensus.state.phase import EpochPhase, Phase
 from dwcp_runtime.wire.epochs import EpochReady, SlotVote
 from dwcp_runtime.wire.peer import Prepare
 from dwcp_sim.bugs.bug_hunt import Patches, Setting
-from dwcp_sim.scenario import (
-    FAULTS_MS,
+from dwcp_sim.faults import (
     Crash,
     Cut,
     DamageLog,
@@ -40,6 +39,7 @@ from dwcp_sim.scenario import (
     RotateAdminKey,
     SendPanics,
 )
+from dwcp_sim.scenario import FAULTS_MS
 from dwcp_sim.world.network import Link
 
 

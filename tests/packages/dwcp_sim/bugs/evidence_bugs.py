@@ -15,7 +15,7 @@ from dwcp_replica.consensus.epochs import seals, slot
 from dwcp_replica.consensus.rules import evidence
 from dwcp_replica.consensus.transfer import state_transfer
 from dwcp_sim.bugs.bug_hunt import Patches, Setting
-from dwcp_sim.scenario import Cut, Lose, Refresh, SendPanics
+from dwcp_sim.faults import Cut, Lose, Refresh, SendPanics
 from dwcp_sim.world.network import Link
 
 

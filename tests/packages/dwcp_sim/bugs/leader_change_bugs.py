@@ -32,7 +32,7 @@ from dwcp_runtime.wire.peer import Commit
 from dwcp_sim.bugs.bug_hunt import Exploration, Patches, SearchSpace, Setting
 from dwcp_sim.bugs.epoch_bugs import JOINING
 from dwcp_sim.explore import invariants, scene_builder
-from dwcp_sim.scenario import Crash, Lose, Refresh, Replace
+from dwcp_sim.faults import Crash, Lose, Refresh, Replace
 from dwcp_sim.world.host import Host
 from dwcp_sim.world.network import Link
 

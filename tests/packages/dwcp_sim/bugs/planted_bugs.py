@@ -30,16 +30,8 @@ from dwcp_sim.bugs import (
     switch_bugs,
 )
 from dwcp_sim.bugs.bug_hunt import Patches, PlantedBug, Setting
-from dwcp_sim.scenario import (
-    FAULTS_MS,
-    Crash,
-    Cut,
-    DamageLog,
-    Fault,
-    Flap,
-    Lose,
-    Refresh,
-)
+from dwcp_sim.faults import Crash, Cut, DamageLog, Fault, Flap, Lose, Refresh
+from dwcp_sim.scenario import FAULTS_MS
 from dwcp_sim.world.network import Link
 
 ANY: Final = Setting()

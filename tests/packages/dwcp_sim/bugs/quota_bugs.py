@@ -8,7 +8,8 @@ from dwcp_replica.store.kv.compaction import Compactor
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.kv.quota import Quota
 from dwcp_sim.bugs.bug_hunt import Patches, Setting
-from dwcp_sim.scenario import Crash, SmallStore
+from dwcp_sim.faults import Crash
+from dwcp_sim.scenario import SmallStore
 
 
 def history_is_not_trimmed(patches: Patches) -> None:

@@ -20,7 +20,8 @@ from dwcp_replica.consensus.state.judge import Judge
 from dwcp_runtime.wire import site_rules
 from dwcp_runtime.wire.switch import SitesSwitch, VersionOffer
 from dwcp_sim.bugs.bug_hunt import Patches, Setting
-from dwcp_sim.scenario import Fault, Install, SendPanics, SiteAction, SiteChange, SitePlan
+from dwcp_sim.faults import Fault, Install, SendPanics, SiteAction, SiteChange
+from dwcp_sim.scenario import SitePlan
 from dwcp_sim.sites.hostile import ORDERS_ONLY
 from dwcp_sim.sites.unfair import FAVOR
 from dwcp_sim.world.network import Link

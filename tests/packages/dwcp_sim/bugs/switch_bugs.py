@@ -30,7 +30,7 @@ from dwcp_runtime.wire.switch import AdminOrder
 from dwcp_sim.bugs.bug_hunt import Exploration, Patches, SearchSpace, Setting
 from dwcp_sim.bugs.epoch_bugs import DAMAGED_TAIL, JOINING, REFRESHED, acks_after_seal
 from dwcp_sim.explore import invariants
-from dwcp_sim.scenario import Crash, Cut, Lose, Refresh, RotateAdminKey, SendPanics
+from dwcp_sim.faults import Crash, Cut, Lose, Refresh, RotateAdminKey, SendPanics
 from dwcp_sim.world.network import Link
 
 

@@ -27,7 +27,8 @@ from dwcp.wire.sites import (
     founding_record,
     sites_of,
 )
-from dwcp_sim.scenario import Scenario, SiteAction
+from dwcp_sim.faults import SiteAction
+from dwcp_sim.scenario import Scenario
 from dwcp_sim.sites.wishes import Wishes
 
 VERSION_STEP: Final = 10

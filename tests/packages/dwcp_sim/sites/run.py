@@ -10,8 +10,9 @@ from dwcp.wire.signing import Signer
 from dwcp.wire.sites import SiteMember, SitesOrder, sites_of
 from dwcp_sim.checks.checker import Violation
 from dwcp_sim.clients.admin import RETRY_MS
+from dwcp_sim.faults import Fault, Install, SiteChange
 from dwcp_sim.run import Simulation
-from dwcp_sim.scenario import FAULTS_MS, Fault, Install, Scenario, SiteChange
+from dwcp_sim.scenario import FAULTS_MS, Scenario
 from dwcp_sim.sites.checker import SitesChecker
 from dwcp_sim.sites.hostile import EVERY_MS, ORDERS_ONLY, HostileSite
 from dwcp_sim.sites.operators import Operators, site_member

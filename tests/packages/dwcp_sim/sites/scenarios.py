@@ -8,13 +8,25 @@ from typing import Final, get_args
 
 from dwcp.wire.constants import CLUSTER_VERSION
 from dwcp.wire.records import Protocol
-from dwcp_sim import scenario as plan
+from dwcp_sim.faults import (
+    DamageLog,
+    Fault,
+    Install,
+    LoseVolume,
+    Refresh,
+    Replace,
+    Resize,
+    RotateAdminKey,
+    SiteAction,
+    SiteChange,
+    Switch,
+)
 from dwcp_sim.liars.clock_lies import FAST_CLOCK
-from dwcp_sim.scenario import Fault, Install, Scenario, SiteAction, SiteChange, SitePlan
+from dwcp_sim.scenario import Scenario, SitePlan, derive
 from dwcp_sim.sites.hostile import ATTACKS, ORDERS_ONLY
 from dwcp_sim.sites.unfair import FAVOR
 
-_ADMIN_ORDERS: Final = (plan.Refresh, plan.RotateAdminKey, plan.Replace, plan.Resize, plan.Switch)
+_ADMIN_ORDERS: Final = (Refresh, RotateAdminKey, Replace, Resize, Switch)
 
 
 def derive_sites(
@@ -23,7 +35,7 @@ def derive_sites(
     """Like `scenario.derive`, but sites replace the admin, and one has all faulty members."""
     rng = Random(f"{seed}/sites")
     drawn_size = rng.choice((4, 4, 4, 4, 5, 6, 7))
-    base = plan.derive(seed, n or drawn_size, operations, protocol)
+    base = derive(seed, n or drawn_size, operations, protocol)
     owners = rng.choice(_layouts(base.n))
     suspect = rng.choice((0, 1, rng.choice(owners)))  # these lead first
     members = [member for member, site in enumerate(owners) if site == suspect]
@@ -33,7 +45,7 @@ def derive_sites(
 
     faults: list[Fault] = []
     for fault in base.faults:
-        if isinstance(fault, plan.DamageLog | plan.LoseVolume):
+        if isinstance(fault, DamageLog | LoseVolume):
             # Only the suspect site may lose data, and only if its members do not lie already.
             if members and not liars:
                 faults.append(replace(fault, member=members.pop()))
