@@ -11,7 +11,7 @@ from dwcp_replica.consensus.coverage import REACHED
 from dwcp_sim import events
 from dwcp_sim.answers.run import simulate_answers
 from dwcp_sim.answers.scenarios import derive_answers
-from dwcp_sim.checks.checker import Violation
+from dwcp_sim.checks.violation import Violation
 from dwcp_sim.page import rewritten
 from dwcp_sim.run import Report, Simulation
 from dwcp_sim.scenario import Scenario, derive, short

@@ -33,7 +33,9 @@ from dwcp.wire.signing import Signer
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.effects import Alarm, FromPeer, HandOver
 from dwcp_replica.consensus.raft.state import RaftCore
-from dwcp_sim.checks.checker import Checker, Violation
+from dwcp_sim.checks.checker import Checker
+from dwcp_sim.checks.client_checker import ClientChecker
+from dwcp_sim.checks.violation import Violation
 from dwcp_sim.clients.admin import Admin
 from dwcp_sim.clients.client import Call, SimClient
 from dwcp_sim.clients.leases import IDS, VOTE_CENSOR, LeaseWorkload, VoteCensor, keep_voting
@@ -121,6 +123,7 @@ class Simulation:
         self.world.connected = scenario.connected
         self.crashes = 0
         self.checker = checker or Checker(scenario)
+        self.client_checker = ClientChecker(scenario, self.checker.outcomes)
         self._keys = KeyRing(real=scenario.real)
         self._faults_over = False
         self._last_fault_ms = 0
@@ -175,15 +178,15 @@ class Simulation:
         self._check_leader_changes()
         calls = [call for client in self.clients[: self.scenario.clients] for call in client.calls]
         self._check_latency(calls)
-        self.checker.history(calls)
+        self.client_checker.check_history(calls)
         self._check_same_state()
         self.checker.keys(self.all_hosts)
         furthest = max(self._honest(), key=lambda host: host.store.applied_index)
-        self.checker.reads(calls, furthest.store)
+        self.client_checker.check_reads(calls, furthest.store)
         for client in self.clients:
-            self.checker.lies(client.name, client.lies)
+            self.client_checker.check_accusations(client.name, client.lies)
             if client.watcher is not None:
-                self.checker.watch(client.name, client.watcher, furthest.store)
+                self.client_checker.check_watch(client.name, client.watcher, furthest.store)
         return self._report(self.world.now_ms - began_ms)
 
     def _is_idle(self) -> bool:

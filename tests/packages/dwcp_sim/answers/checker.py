@@ -8,7 +8,7 @@ from dwcp.wire.envelope import Reply, results_hash
 from dwcp.wire.forged_answer import ForgedAnswer, basis_of
 from dwcp.wire.query import QueryReply
 from dwcp.wire.records import EpochRecord
-from dwcp_sim.checks.checker import Violation
+from dwcp_sim.checks.violation import Violation
 from dwcp_sim.world.host import Host
 
 

@@ -23,7 +23,7 @@ from dwcp_replica.consensus.effects import Accuse
 from dwcp_sim.answers.checker import HonestAnswers, check_convictions, reported_forgers
 from dwcp_sim.answers.framer import Framer, statement_of
 from dwcp_sim.answers.scenarios import FORGER
-from dwcp_sim.checks.checker import Violation
+from dwcp_sim.checks.violation import Violation
 from dwcp_sim.clients.client import SimClient
 from dwcp_sim.clients.leases import IDS
 from dwcp_sim.clients.workload import ALL_KEYS_END, KEYS
@@ -116,7 +116,7 @@ class AnswersSimulation(Simulation):
         self._await_convictions()
         self._accuse()
         for client in self.clients:
-            self.checker.lies(client.name, client.lies)
+            self.client_checker.check_accusations(client.name, client.lies)
         self._counts["liars convicted"] += len(self._convicted())
         self._counts["keys retired"] += len(self._retired_signers())
         self._counts["lagging members misled"] += len(self._misled)

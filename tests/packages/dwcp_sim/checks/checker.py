@@ -3,35 +3,24 @@
 It checks agreement, total order, validity, exactly-once execution and integrity. Violations of
 these often show late, so it also checks what they depend on. Each certificate must have a quorum of
 members that had stored what they voted for, and no honest member may break a promise (ledger.py).
-The clients' history is checked in two ways: with the log, and by a search (key_histories.py).
+What the clients have seen is checked at the end (client_checker.py).
 """
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 
-from msgspec import structs
-
-from dwcp._session.outcomes import Declined
-from dwcp._session.reply_checker import Lie
-from dwcp.results import Answered
 from dwcp.wire.chain import EntryHeader
 from dwcp.wire.constants import ACCEPTED_INTERVALS, IN_FLIGHT_MAX, WINDOW_INTERVALS
 from dwcp.wire.envelope import decode_results
 from dwcp.wire.forged_answer import ForgedAnswer
 from dwcp.wire.operations import (
-    DeleteRangeResponse,
     EnvelopeFailure,
-    PageRequest,
-    PutResponse,
-    RangeRequest,
-    Result,
-    SessionOpened,
 )
 from dwcp.wire.query import Read, may_be_old
 from dwcp.wire.records import EpochRecord
-from dwcp.wire.watch import LAST, Pull
 from dwcp_replica.consensus.effects import (
     CertificateRecord,
     CheckpointStable,
@@ -55,30 +44,42 @@ from dwcp_replica.consensus.epochs.past_epochs import RECORDS_MAX
 from dwcp_replica.consensus.log.request_pool import PENDING_PER_MEMBER_MAX
 from dwcp_replica.consensus.state.peers import MEMBER_REQUEST_EVERY_MS
 from dwcp_replica.net.throttle import FORGERY_REASONS
-from dwcp_replica.store.kv.watch_events import read_page
-from dwcp_replica.store.store import Outcome, Store
+from dwcp_replica.store.store import Outcome
 from dwcp_runtime.wire.epochs import EpochReady
 from dwcp_runtime.wire.log import Entry, decode_batch
 from dwcp_runtime.wire.peer import Append, Appended, Commit, PeerMessage, Prepare
 from dwcp_runtime.wire.switch import SwitchRequest
 from dwcp_runtime.wire.volume import checkpoint_bytes
 from dwcp_sim.checks.agreed_time import too_fast
-from dwcp_sim.checks.key_histories import key_histories
 from dwcp_sim.checks.ledger import BrokenPromiseError
 from dwcp_sim.checks.memory import KEPT_BYTES_MAX, kept_bytes
 from dwcp_sim.checks.promises import Promises
 from dwcp_sim.checks.quota import quota_fault
-from dwcp_sim.clients.client import Call
+from dwcp_sim.checks.violation import Violation
 from dwcp_sim.clients.leases import LeaseTimes
-from dwcp_sim.clients.watcher import Watcher
-from dwcp_sim.clients.workload import ALL_KEYS_END, KEYS
 from dwcp_sim.scenario import Scenario, tolerated
 from dwcp_sim.world.host import Host
-from dwcp_torture.linearizability import key_step, linearizable
 
 
-class Violation(Exception):  # noqa: N818 - the field's word
-    """A guarantee was broken. The message says which one, where and when."""
+@dataclass(slots=True)
+class _Progress:
+    """How far one member has come in the log."""
+
+    incarnation: int = 0
+    executed: int = 0
+    """The last index that the running process has executed. It can go back at a restart."""
+    reached: int = 0
+    """The highest index whose state the member has ever had."""
+    log_end_at_start: int = 0
+    stable: dict[int, int] = field(default_factory=dict)
+    """The stable checkpoint: by incarnation while the member is mute, and otherwise under 0."""
+
+    def continue_from(self, index: int, incarnation: int) -> None:
+        self.executed = index
+        self.incarnation = incarnation
+
+    def reach(self, index: int) -> None:
+        self.reached = max(self.reached, index)
 
 
 class Checker:
@@ -100,23 +101,17 @@ class Checker:
         self.leases = LeaseTimes(max(machine.drift for machine in scenario.machines))
         self._scenario = scenario
         self._restarts = 0
-        self._liars = frozenset(scenario.liars)
         self._faulty = scenario.untrusted if scenario.trust == "Byzantine" else frozenset[int]()
-        self._crash = scenario.trust == "Crash"
-        self.epochs = 1
         self._window = WINDOW_INTERVALS * max(scenario.interval, IN_FLIGHT_MAX)
         self._promises: dict[int, Promises] = {}
         self._records: dict[int, EpochRecord] = {}
         self._host_by_key: dict[bytes, int] = {}
         self._highest_final: dict[int, int] = {}
         """The highest index that a quorum has made final, by epoch."""
-        self._reached: dict[int, int] = {}
-        self._outcomes: dict[int, tuple[Outcome, ...]] = {}
+        self._progress: defaultdict[int, _Progress] = defaultdict(_Progress)
+        self.outcomes: dict[int, tuple[Outcome, ...]] = {}
         self._executed_at: dict[bytes, int] = {}
         """The index at which each request was executed."""
-        self._position: dict[int, tuple[int, int]] = {}
-        self._held_at_start: dict[int, int] = {}
-        self._stable: dict[tuple[int, int], int] = {}
         self._newest_stable = 0
         self._states: dict[int, bytes] = {}
         """The digest of the state, by index."""
@@ -124,6 +119,11 @@ class Checker:
         """The hash of the entry with a prepared certificate, by (epoch, term, index)."""
         self._heartbeats: set[tuple[int, int, int]] = set()
         """The (epoch, term, number) of each heartbeat that an honest leader has sent."""
+
+    @property
+    def epochs(self) -> int:
+        """The number of epochs so far."""
+        return max(self._records, default=0) + 1
 
     # --- starts, records, messages -------------------------------------------------------------
 
@@ -136,10 +136,11 @@ class Checker:
         if host.honest:
             self._promises.setdefault(host.me, Promises(self._window))
         index = host.store.applied_index
-        self._position[host.me] = (host.incarnation, index)
-        self._held_at_start[host.me] = host.core.status().last
+        progress = self._progress[host.me]
+        progress.continue_from(index, host.incarnation)
+        progress.log_end_at_start = host.core.status().last
         if not host.store.is_fetching_state:
-            self._reached[host.me] = max(self._reached.get(host.me, 0), index)
+            progress.reach(index)
         if index and not host.store.is_fetching_state:
             self._check_same_state(host, index, host.store.digest())
 
@@ -153,7 +154,7 @@ class Checker:
             self._fail(host, f"promise: {broken}")
         if isinstance(record, EntryRecord) and self._scenario.store is not None:
             self._entries[record.entry.header.hash()] = record.entry
-        if isinstance(record, EntryRecord) and not self._liars:
+        if isinstance(record, EntryRecord) and not self._scenario.liars:
             self._check_overdue_checkpoint(host, record.entry)
         if isinstance(record, EpochBegun):
             self._check_epoch_record(host, record.certified.record, record.certified.view)
@@ -208,7 +209,6 @@ class Checker:
         value = record.hash()
         if self._records.setdefault(epoch, record).hash() != value:
             self._fail(host, f"agreement: two records of epoch {epoch}")
-        self.epochs = max(self.epochs, epoch + 1)
         voters = self._honest_members(lambda promises: promises.committed(epoch - 1, view, value))
         self._check_quorum(host, voters, f"record of epoch {epoch}", epoch - 1)
         final_index = self._highest_final.get(epoch - 1, 0)
@@ -227,7 +227,7 @@ class Checker:
 
     def _check_final(self, host: Host, index: int, hash_: bytes, epoch: int) -> None:
         """Check that an executed entry is final: by a quorum, or by the start of the next epoch."""
-        if self._crash:  # under Crash trust, entries are executed after the first certificate
+        if self._scenario.trust == "Crash":  # the first certificate is enough
             holders = self._honest_members(lambda promises: hash_ in promises.entries)
         else:
             holders = self._honest_members(lambda promises: (index, hash_) in promises.certified)
@@ -241,7 +241,7 @@ class Checker:
         """An honest member sends a message."""
         if isinstance(message, EpochReady):
             start = self._records[message.epoch].start_index
-            if self._reached.get(host.me, 0) < start:
+            if self._progress[host.me].reached < start:
                 self._fail(host, f"promise: READY in epoch {message.epoch} without its start state")
         if isinstance(message, (Prepare, Commit)) and message.header.epoch:
             self._check_holds_start(host, message.header.epoch)
@@ -279,7 +279,7 @@ class Checker:
         beat = (message.epoch, message.term, message.beat)
         if isinstance(message, Append):
             self._heartbeats.add(beat)
-        elif message.beat and beat not in self._heartbeats and not self._liars:
+        elif message.beat and beat not in self._heartbeats and not self._scenario.liars:
             self._fail(host, f"promise: confirmed heartbeat {message.beat} of another term")
 
     def _check_holds_start(self, host: Host, epoch: int) -> None:
@@ -294,7 +294,7 @@ class Checker:
             return
         if promises.of(epoch).stable > record.start_index:
             return
-        if self._reached.get(host.me, 0) < record.start_index:
+        if self._progress[host.me].reached < record.start_index:
             self._fail(host, f"promise: a vote in epoch {epoch} without its start")
 
     # --- execution -----------------------------------------------------------------------------
@@ -306,17 +306,17 @@ class Checker:
         """
         if not host.honest:
             return
-        incarnation, before = self._position[host.me]
-        if index != before + 1 or incarnation != host.incarnation:
-            self._fail(host, f"order: index {index} follows {before}")
-        self._position[host.me] = (incarnation, index)
-        self._reached[host.me] = max(self._reached.get(host.me, 0), index)
+        progress = self._progress[host.me]
+        if index != progress.executed + 1 or progress.incarnation != host.incarnation:
+            self._fail(host, f"order: index {index} follows {progress.executed}")
+        progress.executed = index
+        progress.reach(index)
         if index not in self.chain:
             self._check_first_execution(host, index, hash_, outcomes)
         if self.chain.setdefault(index, hash_) != hash_:
             self._fail(host, f"agreement: executed another entry than others at {index}")
         self._check_epoch_start(host, index)
-        if self._outcomes.setdefault(index, outcomes) != outcomes:
+        if self.outcomes.setdefault(index, outcomes) != outcomes:
             self._fail(host, f"agreement: has other results than others at {index}")
         for outcome in outcomes:
             if outcome.request not in self.submitted and outcome.client not in self._host_by_key:
@@ -364,7 +364,7 @@ class Checker:
 
     def _check_member_share(self, host: Host, outcomes: tuple[Outcome, ...]) -> None:
         """Honest leaders order only a few of the requests that a member signs itself."""
-        if host.record.primary(host.view) in self._liars or len(self._liars) > 1:
+        if host.record.primary(host.view) in self._scenario.liars or len(self._scenario.liars) > 1:
             return
         self._requests_by_member.update(
             outcome.client for outcome in outcomes if outcome.client in self._host_by_key
@@ -382,20 +382,21 @@ class Checker:
         """
         if not host.honest:
             return
-        if host.store.applied_index < self._held_at_start[host.me]:
+        if host.store.applied_index < self._progress[host.me].log_end_at_start:
             self._fail(host, "promise: answered a read before it had executed its log again")
         if may_be_old(operations):
             return
         record = host.core.record
         if self._promises[host.me].has_sealed(record.epoch):
             self._fail(host, "promise: answered a linearizable read in a sealed epoch")
-        if self._reached.get(host.me, 0) < record.start_index:
+        if self._progress[host.me].reached < record.start_index:
             self._fail(host, f"promise: answered a linearizable read below epoch {record.epoch}")
 
     def restored(self, host: Host, index: int, state: bytes) -> None:
         """A member has fetched a state. It must be the certified one."""
-        self._position[host.me] = (host.incarnation, index)
-        self._reached[host.me] = max(self._reached.get(host.me, 0), index)
+        progress = self._progress[host.me]
+        progress.continue_from(index, host.incarnation)
+        progress.reach(index)
         self._check_same_state(host, index, state)
 
     def digested(self, host: Host, index: int, state: bytes) -> None:
@@ -446,11 +447,13 @@ class Checker:
                     return  # answers/checker.py knows which keys have been stolen
                 record = self._records[proof.first.epoch]
                 accused = self._host_by_key.get(record.members[member].identity)
-                if accused not in self._liars:
+                if accused not in self._scenario.liars:
                     self._fail(host, f"integrity: convicted the honest member {accused}")
-            case SourceLied(member) if not self._liars:
+            case SourceLied(member) if not self._scenario.liars:
                 self._fail(host, f"integrity: called the state of the honest {member} false")
-            case MessageRefused(member, kind, why) if why in FORGERY_REASONS and not self._liars:
+            case MessageRefused(member, kind, why) if (
+                why in FORGERY_REASONS and not self._scenario.liars
+            ):
                 self._fail(host, f"integrity: took a {kind} of the honest {member} for a forgery")
 
     def _check_membership_event(self, host: Host, event: Event) -> None:
@@ -464,10 +467,11 @@ class Checker:
 
     def _check_stable_checkpoint(self, host: Host, index: int, state: bytes) -> None:
         # a replica with a damaged log may have forgotten its checkpoint
-        key = (host.me, host.incarnation if host.disk.mute else 0)
-        if index <= self._stable.get(key, 0):
-            self._fail(host, f"checkpoint: went from {self._stable[key]} to {index}")
-        self._stable[key] = index
+        incarnation = host.incarnation if host.disk.mute else 0
+        stable = self._progress[host.me].stable
+        if index <= stable.get(incarnation, 0):
+            self._fail(host, f"checkpoint: went from {stable[incarnation]} to {index}")
+        stable[incarnation] = index
         self._newest_stable = max(self._newest_stable, index)
         voters = self._honest_members(lambda promises: promises.states.get(index) == state)
         self._check_quorum(host, voters, f"stable checkpoint {index}", host.epoch)
@@ -479,78 +483,12 @@ class Checker:
         holders = [
             number
             for number in self._promises
-            if number in members and self._reached.get(number, 0) >= record.start_index
+            if number in members and self._progress[number].reached >= record.start_index
         ]
         if len(holders) <= tolerated(len(record.members), record.trust):
             self._fail(host, f"retired: only {holders} hold the start of epoch {epoch}")
 
     # --- at the end of a run ---------------------------------------------------------------------
-
-    def history(self, calls: Sequence[Call]) -> None:
-        """Check that the clients' history is linearizable, by the log's order and by a search."""
-        self._check_once(calls)
-        returned = [call for call in calls if _is_ordered(call)]
-        for call in returned:
-            self._check_answer(call)
-        by_return = sorted(returned, key=lambda call: call.returned_ms or 0)
-        by_invoke = sorted(returned, key=lambda call: call.invoked_ms)
-        # A call must not be ordered before one that had returned when it was invoked.
-        highest = 0
-        done = 0
-        for call in by_invoke:
-            while done < len(by_return) and _returned_before(by_return[done], call):
-                highest = max(highest, _index(by_return[done]))
-                done += 1
-            if _index(call) < highest:
-                raise Violation(
-                    f"linearizability: {call.client}'s operation at {call.invoked_ms} ms stands "
-                    f"at index {_index(call)}, after {highest} had been answered"
-                )
-        for key, operations in key_histories(calls).items():
-            if not linearizable(operations, key_step, None):
-                raise Violation(f"linearizability: no order of the operations on {key!r} fits")
-
-    def reads(self, calls: Sequence[Call], store: Store) -> None:
-        """Check that each fast read returned the keys as of the revision that it names."""
-        for call in calls:
-            if not isinstance(call.outcome, Answered) or call.outcome.ordered:
-                continue
-            assert isinstance(call.operation, RangeRequest | PageRequest), "only reads skip the log"
-            revision = call.operation.revision or call.outcome.revision
-            if self._scenario.store is not None and revision < store.key_store.keys.head.compacted:
-                continue  # only the search for a linearization checks it
-            expected: tuple[Result, ...] = ()
-            if revision <= store.revision:
-                read = structs.replace(call.operation, revision=revision, serializable=False)
-                _, results = store.read(b"", (read,))
-                expected = decode_results(results)
-            if expected != call.outcome.results:
-                raise Violation(
-                    f"read: {call.client} read at {call.invoked_ms} ms a value that revision "
-                    f"{revision} never had"
-                )
-
-    def lies(self, client: str, lies: Sequence[Lie]) -> None:
-        """Check that a client has accused only lying members."""
-        for lie in lies:
-            if lie.member not in self._liars:
-                raise Violation(f"integrity: {client} named the honest member {lie.member}")
-
-    def watch(self, client: str, watcher: Watcher, store: Store) -> None:
-        """Check that a watch reported each event once, in order, and accused only lying members."""
-        for member, reason in watcher.lies.items():
-            if member not in self._liars:
-                raise Violation(f"integrity: {client}'s watch named the honest {member}: {reason}")
-        keys = store.key_store.keys
-        first_revision = max(0, keys.head.compacted)
-        pull = Pull(1, KEYS[0], ALL_KEYS_END, (max(0, first_revision - 1), LAST))
-        history = read_page(keys, pull, bytes_max=2**62, events_max=2**62)
-        truth = [event.kv for event in history.events]
-        reported = [event.kv for event in watcher.events if event.kv.mod_revision >= first_revision]
-        if reported != truth:
-            raise Violation(
-                f"watch: {client} got {len(reported)} events that differ from the history"
-            )
 
     def memory(self, hosts: Sequence[Host]) -> None:
         """Check that lying members cannot make an honest one use too much memory."""
@@ -563,32 +501,6 @@ class Checker:
         for host in hosts:
             if host.retired and not isinstance(host.signer, ErasedKey):
                 self._fail(host, "keys: it was removed, and its old key still signs")
-
-    def _check_once(self, calls: Sequence[Call]) -> None:
-        """No envelope is executed twice, and no write in two envelopes."""
-        effects = (PutResponse, DeleteRangeResponse, SessionOpened)
-        executed = Counter(
-            outcome.request
-            for outcomes in self._outcomes.values()
-            for outcome in outcomes
-            if not outcome.duplicate
-            and any(isinstance(result, effects) for result in decode_results(outcome.results))
-        )
-        if max(executed.values(), default=0) > 1:
-            raise Violation("once: an envelope was executed twice")
-        for call in calls:
-            times = sum(executed[request] for request in call.requests)
-            if times > (0 if isinstance(call.outcome, Declined) else 1):
-                raise Violation(f"once: {call.client}'s write was executed {times} times")
-
-    def _check_answer(self, call: Call) -> None:
-        outcome = call.outcome
-        assert isinstance(outcome, Answered)
-        for executed in self._outcomes.get(outcome.index, ()):
-            results = decode_results(executed.results)
-            if all(result in results for result in outcome.results):
-                return
-        raise Violation(f"answer: {call.client} got a result that index {outcome.index} lacks")
 
     def _honest_members(self, condition: Callable[[Promises], bool]) -> set[int]:
         """The honest members whose promises meet a condition."""
@@ -614,17 +526,3 @@ class Checker:
     def _fail(self, host: Host, violation: str) -> None:
         kind, details = violation.split(": ", 1)
         raise Violation(f"{kind}: {host.name} at {host.world.now_ms} ms: {details}")
-
-
-def _is_ordered(call: Call) -> bool:
-    return isinstance(call.outcome, Answered) and call.outcome.ordered
-
-
-def _index(call: Call) -> int:
-    assert isinstance(call.outcome, Answered)
-    return call.outcome.index
-
-
-def _returned_before(first: Call, second: Call) -> bool:
-    assert first.returned_ms is not None
-    return first.returned_ms < second.invoked_ms

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
-from dwcp_sim.checks.checker import Violation
+from dwcp_sim.checks.violation import Violation
 from dwcp_sim.run import Report
 from dwcp_sim.scenario import Scenario
 from dwcp_sim.sites.run import SitesSimulation

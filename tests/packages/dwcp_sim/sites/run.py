@@ -8,7 +8,7 @@ from dwcp.wire.constants import CLUSTER_VERSION
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Signer
 from dwcp.wire.sites import SiteMember, SitesOrder, sites_of
-from dwcp_sim.checks.checker import Violation
+from dwcp_sim.checks.violation import Violation
 from dwcp_sim.clients.admin import RETRY_MS
 from dwcp_sim.faults import Fault, Install, SiteChange
 from dwcp_sim.run import Simulation
