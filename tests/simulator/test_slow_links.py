@@ -53,7 +53,7 @@ class Cluster:
         self.puts = 0
         self.patience_ms = 120_000
         for host in self.hosts:
-            host.reply_to.clear()
+            host.api.connections.clear()
         self.submit(self.hosts[:1], 0, OpenSession(bytes(16), 0))
         self.wait(1000)
 
@@ -65,8 +65,8 @@ class Cluster:
         for host in hosts:
             link = replace(self.world.link, bytes_per_ms=mbit * BYTES_PER_MS_PER_MBIT)
             self.links.append(link)
-            for peer in host.peers:
-                pair = (host.name, peer.name) if is_uplink else (peer.name, host.name)
+            for peer in host.links.peers:
+                pair = (host.name, peer.host.name) if is_uplink else (peer.host.name, host.name)
                 self.world.links[pair] = link
 
     def lose_packets(self) -> None:
@@ -74,10 +74,10 @@ class Cluster:
         self.world.link = Link(75, 75)
         self.patience_ms *= 2
         for host in self.hosts:
-            for number, peer in enumerate(host.peers):
+            for number, peer in enumerate(host.links.peers):
                 link = replace(self.world.link, bytes_per_ms=LOSSY_BYTES_PER_MS + 5 * number)
                 self.links.append(link)
-                self.world.links[host.name, peer.name] = link
+                self.world.links[host.name, peer.host.name] = link
 
     def stall(self, time_ms: int) -> None:
         """Hold up the busy connections, as TCP does when it waits to repeat a packet."""
@@ -259,7 +259,7 @@ def test_a_body_is_sent_again_after_its_connection_broke(cluster: Cluster) -> No
     cluster.narrow(cluster.hosts, 2, 20)
     cluster.put(cluster.hosts, 1)
     cluster.wait(1000)
-    for connection in cluster.hosts[0].outbound.values():
+    for connection in cluster.hosts[0].links.outbound.values():
         connection.close()
     cluster.check(transfer_ms(MB, mbit=2), 3 * MB)
 
@@ -291,7 +291,7 @@ def test_a_leader_that_trickles_gains_a_bounded_time(
     cluster.world.lost_kinds |= {(host.name, "Forward") for host in backups}  # as if ignored
     for second in range(90):
         junk = Bodies((bytes([second]) * 150_000,))
-        cluster.world.after(1000 * second, leader._send, Outbound(EVERYONE, junk))
+        cluster.world.after(1000 * second, leader.links.send, Outbound(EVERYONE, junk))
 
     cluster.put(backups, 1, size=10)
     led_ms = cluster.until(lambda: all(host.core.view > 1 for host in backups))

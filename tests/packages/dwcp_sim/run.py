@@ -69,7 +69,6 @@ from dwcp_sim.world.crypto import KeyRing, member_of
 from dwcp_sim.world.host import Host
 from dwcp_sim.world.liar import Context, Liar
 from dwcp_sim.world.network import Link, Machine, World
-from dwcp_sim.world.reads import MemberReads
 
 KEY_BYTES: Final = 330
 """An upper bound on what a key adds to the store's size, apart from its value."""
@@ -141,9 +140,9 @@ class Simulation:
             if name == TWINS
         ]
         self.all_hosts = [*self.hosts, *self.twins]
+        self._connect_hosts()
         for host in self.all_hosts:
-            host.peers = [peer for peer in self.all_hosts if peer.me != host.me]
-            host.frames = scenario.real
+            host.links.encodes = scenario.real
             host.start()
 
         self._key_rng = rng
@@ -263,12 +262,15 @@ class Simulation:
             me,
             (signer, self._keys.verifier),
             self.checker,
-            MemberReads,
             self.scenario.machines[me],
             (self._rng(f"disk {me} {side}"), self._rng(f"draw {me} {side}")),
             self.liar(me, signer, side),
             suffix="~" * side,
         )
+
+    def _connect_hosts(self) -> None:
+        for host in self.all_hosts:
+            host.links.peers = [peer.links for peer in self.all_hosts if peer.me != host.me]
 
     def context(self, me: int, signer: Signer, side: int) -> Context:
         """Everything that a lying member needs. `side` distinguishes the two engines of a twin."""
@@ -359,7 +361,7 @@ class Simulation:
             case Hang(member, _, for_ms):
                 host = self.hosts[member]
                 until_ms = self.world.now_ms + for_ms
-                self.world.hung |= dict.fromkeys((host, host.disk, host.reads), until_ms)
+                self.world.hung |= dict.fromkeys((host, host.disk, host.api, host.links), until_ms)
             case FillDisk(member, _, for_ms):
                 self.hosts[member].disk.fill()
                 self._later(for_ms, self.hosts[member].disk.free)
@@ -390,7 +392,7 @@ class Simulation:
 
     def _shift_clocks(self, members: tuple[int, ...], by_ms: int) -> None:
         for member in members:
-            self.hosts[member].shift_wall_clock(by_ms)
+            self.hosts[member].clock.shift_wall_clock(by_ms)
 
     def _flap(self, fault: Flap) -> None:
         name = self.hosts[fault.member].name
@@ -433,12 +435,12 @@ class Simulation:
     def start_newcomer(self) -> Host:
         """Start a new machine that is not a member yet. It gets the epoch records."""
         me = len(self.hosts)
-        furthest = max(self.hosts, key=lambda host: host.epoch)
+        furthest = max(self.hosts, key=lambda host: host.role.epoch)
         # The engine may know later records that are not on its disk yet. Those must not spread.
         known = tuple(
             certified
             for certified in furthest.core.certified
-            if certified.record.epoch <= furthest.epoch
+            if certified.record.epoch <= furthest.role.epoch
         )
         signer = self._keys.signer(self._key_rng.randbytes(32))
         host = Host(
@@ -447,15 +449,13 @@ class Simulation:
             me,
             (signer, self._keys.verifier),
             self.checker,
-            MemberReads,
             Machine(),
             (self._rng(f"disk {me}"), self._rng(f"draw {me}")),
         )
-        host.frames = self.scenario.real
+        host.links.encodes = self.scenario.real
         self.hosts.append(host)
         self.all_hosts.append(host)
-        for other in self.all_hosts:
-            other.peers = [peer for peer in self.all_hosts if peer.me != other.me]
+        self._connect_hosts()
         host.start()
         if known:
             host.feed(FromPeer(0, RecordsPage(known)))
@@ -523,7 +523,8 @@ class Simulation:
         host.crash()
         if self.scenario.liars.get(host.me) == FORGETFUL:
             host.disk.records.clear()
-            host.committed = host.snapshot = None
+            host.state.committed = None
+            host.state.snapshot = None
         self.world.after(down_ms, self._restart, host)
 
     def _restart(self, host: Host) -> None:
@@ -575,7 +576,7 @@ class Simulation:
             host
             for host in self.hosts
             if host.honest
-            and host.was_member
+            and host.role.was_member
             and not host.gone
             and record.member_with(host.identity) is None
         ]
@@ -648,7 +649,7 @@ class Simulation:
 def note_crash(host: Host) -> None:
     """Record rare events: what a member was doing when it crashed."""
     status = host.core.status()
-    unwritten_index = host.record.start_index
+    unwritten_index = host.role.record.start_index
     if status.view > 1:
         unwritten_index += 1  # a later view begins with an empty entry
     if status.active and status.primary == status.me and status.last <= unwritten_index:

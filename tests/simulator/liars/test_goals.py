@@ -86,7 +86,7 @@ def test_a_client_cannot_make_backups_flood_the_leader(
     def send(number: int) -> None:
         envelope = refused_request(simulation, number, 65_000)
         for host in simulation.hosts[1:]:
-            host.envelope(envelope)
+            host.api.envelope(envelope)
 
     for number in range(700):
         simulation.world.at(500 + number, send, number)
@@ -111,7 +111,7 @@ def test_a_flood_of_refused_requests_does_not_replace_a_distant_or_slow_leader(
 
     for number in range(3000):
         request = refused_request(simulation, number, 0)
-        simulation.world.at(500 + 3 * number, simulation.hosts[0].envelope, request)
+        simulation.world.at(500 + 3 * number, simulation.hosts[0].api.envelope, request)
     simulation.world.run(10_000, lambda: False)
     assert simulation.checker.views == 1
 
@@ -126,8 +126,8 @@ def test_requests_that_a_liar_plants_at_the_backups_do_not_replace_the_leader() 
         request = refused_request(simulation, number, 0)
         at_ms = 1000 * (number + 1)
         for backup in backups:
-            simulation.world.at(at_ms, backup.receive, liar.identity, Forward((request,)))
-            simulation.world.at(at_ms + 1, backup.envelope, request)
+            simulation.world.at(at_ms, backup.links.receive, liar.identity, Forward((request,)))
+            simulation.world.at(at_ms + 1, backup.api.envelope, request)
     simulation.world.run(10_000, lambda: False)
     assert simulation.checker.views == 1
 

@@ -60,17 +60,17 @@ def test_a_settled_request_that_stays_in_the_backups_pools_does_not_count() -> N
     attack = Attack()
     attack.open_session()
     for sequence in range(2, 26):
-        attack.leader.envelope(attack.request(1, sequence))
+        attack.leader.api.envelope(attack.request(1, sequence))
         # Each of these groups keeps the later requests in the pool for another heartbeat.
         room = 800 - attack.backups[0].core.status().pending
         for _ in range(room // FORWARD_AGAIN_MAX):
             rivals = (attack.request(1, sequence) for _ in range(FORWARD_AGAIN_MAX))
             group = Forward((attack.request(NO_SESSION), *rivals))
             for backup in attack.backups:
-                backup.receive(attack.hostile.identity, group)
+                backup.links.receive(attack.hostile.identity, group)
         late = attack.request(1, sequence)
         for backup in attack.backups:
-            attack.run.world.after(50, backup.envelope, late)
+            attack.run.world.after(50, backup.api.envelope, late)
         attack.wait(600)
     assert attack.run.checker.views == 1
 
@@ -86,7 +86,7 @@ def test_a_refused_request_that_the_leader_still_remembers_does_not_count(
 
     def order(*requests: Envelope, refused: int = 0) -> None:
         for request in (*requests, *(attack.request(NO_SESSION) for _ in range(refused))):
-            attack.leader.envelope(request)
+            attack.leader.api.envelope(request)
         attack.wait(300)
 
     too_early = [attack.request(1, sequence) for sequence in range(2, 6)]
@@ -97,7 +97,7 @@ def test_a_refused_request_that_the_leader_still_remembers_does_not_count(
     revision = attack.leader.store.revision
     for request in too_early:
         for backup in attack.backups:
-            backup.envelope(request)
+            backup.api.envelope(request)
         attack.wait(2500)
         order(refused=14)
         order(request)
@@ -111,12 +111,14 @@ def test_refusals_that_restarted_members_have_forgotten_cost_only_one_view_chang
     attack = Attack()
     refused = [attack.request(NO_SESSION) for _ in range(3 * attack.run.scenario.interval)]
     for request in refused:
-        attack.leader.envelope(request)
+        attack.leader.api.envelope(request)
         attack.wait(50)
 
     for backup in attack.backups:
         backup.crash()
-        backup.committed = backup.records.committed  # so that it does not replay the whole log
+        backup.state.committed = (
+            backup.state.records.committed
+        )  # so that it does not replay the whole log
         backup.start()
         attack.wait(3000)
         assert not core_of(backup.core).pool.knows(refused[20].digest())
@@ -124,6 +126,6 @@ def test_refusals_that_restarted_members_have_forgotten_cost_only_one_view_chang
     attack.hostile.crash()
     for request in refused[:20]:
         for backup in attack.backups:
-            backup.envelope(request)
+            backup.api.envelope(request)
         attack.wait(1000)
     assert attack.run.checker.views == 2

@@ -82,8 +82,8 @@ def test_a_hostile_site_cannot_make_backups_time_requests_that_the_leader_lacks(
     def send(_member: int, request: Envelope) -> None:
         run.checker.submitted.add(request.digest())
         for backup in backups:
-            backup.receive(hostile.identity, Forward((request,)))
-            backup.envelope(request)
+            backup.links.receive(hostile.identity, Forward((request,)))
+            backup.api.envelope(request)
 
     *others, client = run.clients
     client._send = send  # type: ignore[assignment, method-assign]

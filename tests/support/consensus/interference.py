@@ -393,18 +393,18 @@ def a_state_is_fetched(hear: Hear) -> None:
 
 def tap_host(sim: Simulation, host: Host, hear: Hear, heard: set[str]) -> None:
     """Pass every message that this host receives to `hear`."""
-    receive = host.receive
+    receive = host.links.receive
 
     def tapped(sender: bytes, frame: PeerMessage | bytes) -> None:
         assert not isinstance(frame, bytes), "only runs with real signatures encode"
         if host.up:
             heard.add(type(frame).__name__)
-            peer_number = host.places.get(sender)
+            peer_number = host.links.peer_numbers.get(sender)
             assert peer_number is not None
             hear(host.core, peer_number, frame)
         receive(sender, frame)
 
-    host.receive = tapped  # type: ignore[method-assign]
+    host.links.receive = tapped  # type: ignore[method-assign]
 
 
 def raft_changes_leaders(hear: Hear) -> None:

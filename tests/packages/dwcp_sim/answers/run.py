@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -169,10 +170,10 @@ class AnswersSimulation(Simulation):
         """Let the hostile client see a member's answers, and keep its key for later."""
         self._signers[host] = host.signer
         if host.honest:
-            host.reads.on_signed = self._collect
+            host.api.on_signed = partial(self._collect, host)
 
     def _collect(self, host: Host, reply: Reply | QueryReply) -> None:
-        statement = statement_of(host.scope, host.identity, reply)
+        statement = statement_of(host.role.scope, host.identity, reply)
         if statement is not None:
             self._answers.check(host.name, reply)
             self._framer.collect([statement])
@@ -185,14 +186,14 @@ class AnswersSimulation(Simulation):
         return [
             signer
             for host, signer in self._signers.items()
-            if host.was_member and newest.member_with(host.identity) is None
+            if host.role.was_member and newest.member_with(host.identity) is None
         ]
 
     def _attack(self) -> None:
         query = self._random.choice(self._queries)
         for host in self._running():
             if not host.store.is_fetching_state:
-                host.reads.reply_to(query)
+                host.api.reply_to(query)
         self._accuse()
         is_late = self.world.now_ms > 2 * FAULTS_MS
         self.world.after(LATE_ATTACK_EVERY_MS if is_late else ATTACK_EVERY_MS, self._attack)
@@ -212,7 +213,7 @@ class AnswersSimulation(Simulation):
         for host in self._running():
             for proof in proofs:
                 if liars and self._random.random() < 0.05:
-                    host.receive(self._random.choice(liars).public_key, proof)
+                    host.links.receive(self._random.choice(liars).public_key, proof)
                 else:
                     host.feed(Accuse(proof))
             if check_convictions(host, self.admin.newest(), hostile_keys):

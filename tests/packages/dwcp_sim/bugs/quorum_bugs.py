@@ -31,7 +31,7 @@ from dwcp_replica.store.kv.ranges import Ranges
 from dwcp_runtime.wire.log import Contradiction, DoubleVote, Entry, decode_batch
 from dwcp_runtime.wire.peer import CheckpointVote, Commit, Prepare
 from dwcp_sim.bugs.bug_hunt import Patches
-from dwcp_sim.world.host import Host
+from dwcp_sim.world.client_api import ClientApi
 
 # --- quorums and votes ------------------------------------------------------------------------
 
@@ -341,7 +341,7 @@ def fast_reads_without_revision(patches: Patches) -> None:
 
 def fast_reads_while_replaying(patches: Patches) -> None:
     """After a restart, a replica answers reads before it has executed its log again."""
-    patches.set(Host, "may_read", lambda self, _reads: not self.store.is_fetching_state)
+    patches.set(ClientApi, "may_read", lambda self, _reads: not self._host.store.is_fetching_state)
 
 
 def fast_reads_in_a_sealed_epoch(patches: Patches) -> None:

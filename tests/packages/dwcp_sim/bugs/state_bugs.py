@@ -18,7 +18,7 @@ from dwcp_replica.store.store import Store
 from dwcp_runtime.wire.log import decode_batch
 from dwcp_runtime.wire.state import StableCheckpoint
 from dwcp_sim.bugs.bug_hunt import Patches
-from dwcp_sim.world.host import Host
+from dwcp_sim.world.member_state import MemberState
 
 
 def unverified_state(patches: Patches) -> None:
@@ -93,13 +93,13 @@ def log_cut_above_execution(patches: Patches) -> None:
 def log_cut_without_snapshot(patches: Patches) -> None:
     """Old log entries are deleted before the state is on disk."""
 
-    def compacted_log(self: Host) -> list[Record] | None:
-        if not self._saving_due or self.store.is_fetching_state:
+    def compacted_log(self: MemberState, core: replica.Replica) -> list[Record] | None:
+        if not self._is_snapshot_due or self.store.is_fetching_state:
             return None
-        self._saving_due = False
-        return self.core.durable()
+        self._is_snapshot_due = False
+        return core.durable()
 
-    patches.set(Host, "_compacted_log", compacted_log)
+    patches.set(MemberState, "compacted_log", compacted_log)
 
 
 def votes_cut_with_the_log(patches: Patches) -> None:

@@ -364,7 +364,10 @@ class Checker:
 
     def _check_member_share(self, host: Host, outcomes: tuple[Outcome, ...]) -> None:
         """Honest leaders order only a few of the requests that a member signs itself."""
-        if host.record.primary(host.view) in self._scenario.liars or len(self._scenario.liars) > 1:
+        if (
+            host.role.record.primary(host.role.view) in self._scenario.liars
+            or len(self._scenario.liars) > 1
+        ):
             return
         self._requests_by_member.update(
             outcome.client for outcome in outcomes if outcome.client in self._host_by_key
@@ -433,7 +436,7 @@ class Checker:
                 self.views = max(self.views, view)
             case ViewEntered(view) if view > 1:
                 self.views = max(self.views, view)
-                epoch = host.epoch
+                epoch = host.role.epoch
                 self.leaders.add((epoch, view))
                 voters = self._honest_members(
                     lambda promises: promises.of(epoch).has_asked_for(view)
@@ -474,7 +477,7 @@ class Checker:
         stable[incarnation] = index
         self._newest_stable = max(self._newest_stable, index)
         voters = self._honest_members(lambda promises: promises.states.get(index) == state)
-        self._check_quorum(host, voters, f"stable checkpoint {index}", host.epoch)
+        self._check_quorum(host, voters, f"stable checkpoint {index}", host.role.epoch)
 
     def _check_retirement(self, host: Host, epoch: int) -> None:
         """Removed members may stop only if enough honest new members have the start state."""

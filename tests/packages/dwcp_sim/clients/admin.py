@@ -59,7 +59,7 @@ class Admin:
 
     def newest(self) -> EpochRecord:
         """The newest record of any member."""
-        return max((host.record for host in self._hosts), key=lambda record: record.epoch)
+        return max((host.role.record for host in self._hosts), key=lambda record: record.epoch)
 
     def planned(self) -> tuple[Member, ...]:
         """The members after all goals have been reached."""

@@ -110,7 +110,7 @@ class SimClient:
         """Connect to all members and start."""
         self._hosts = hosts
         for host in hosts:
-            host.reply_to[self._key] = self.receive
+            host.api.connections[self._key] = self.receive
             if host.liar is not None and (member := self._number_of(host.identity)) is not None:
                 self.session.sources.connected(member, 0)  # the worst case: liars are nearest
         self._connect_members()
@@ -118,7 +118,7 @@ class SimClient:
 
     def connect_to(self, host: Host) -> None:
         """Connect to a new machine. The client uses it once a verified record contains it."""
-        host.reply_to[self._key] = self.receive
+        host.api.connections[self._key] = self.receive
 
     def watch(self) -> None:
         """Start to watch all keys."""
@@ -186,7 +186,7 @@ class SimClient:
 
     def _sends_data(self, member: int) -> bool:
         return all(
-            host.sends_data for host in self._hosts if self._number_of(host.identity) == member
+            host.api.sends_data for host in self._hosts if self._number_of(host.identity) == member
         )
 
     def _release_reply(self, member: int, release: ReleaseReply) -> None:
@@ -308,10 +308,10 @@ class SimClient:
                 continue
             pair = ("client", host.name)
             if isinstance(request, Query):
-                self._world.deliver(pair, size, host.query, request)
+                self._world.deliver(pair, size, host.api.query, request)
             else:
                 self._submitted.add(request.digest())
-                self._world.deliver(pair, size, host.envelope, request)
+                self._world.deliver(pair, size, host.api.envelope, request)
 
     def _plan_tick(self) -> None:
         due_ms = self.session.deadline_ms()

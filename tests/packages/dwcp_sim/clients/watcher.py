@@ -97,9 +97,7 @@ class Watcher:
             for host in self._hosts:
                 if host.identity == identity:
                     pair = ("client", host.name)
-                    self._world.deliver(
-                        pair, 100, host.reads.ask, self._client, pull, self.received
-                    )
+                    self._world.deliver(pair, 100, host.api.pull, self._client, pull, self.received)
         for update in out.updates:
             match update:
                 case Delivery(_, revision, events):

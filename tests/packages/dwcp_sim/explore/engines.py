@@ -34,7 +34,8 @@ from dwcp_sim.checks.ledger import BrokenPromiseError
 from dwcp_sim.checks.promises import Promises
 from dwcp_sim.explore.fingerprint import Fingerprints
 from dwcp_sim.explore.invariants import EngineSummary, Executed, summarize
-from dwcp_sim.world.host import BROKEN, WALL_START_MS
+from dwcp_sim.world.clock import WALL_START_MS
+from dwcp_sim.world.host import BROKEN
 
 START_MS: Final = 1000
 LOOKED_UP: Final = ("_driver", "_handlers")

@@ -35,8 +35,8 @@ from dwcp_runtime.wire.switch import AdminOrder, AdminSwitch, RequestedSwitch, S
 from dwcp_sim.clients.admin import NEVER_MS
 from dwcp_sim.explore.engines import START_MS, Cause, Engines
 from dwcp_sim.explore.search import SearchCluster, bits, deliver_input, with_engine
+from dwcp_sim.world.clock import WALL_START_MS
 from dwcp_sim.world.crypto import HashSigner, HashVerifier, genesis_of
-from dwcp_sim.world.host import WALL_START_MS
 
 MEMBERS: Final = 4
 Message = TypeVar("Message")

@@ -25,8 +25,8 @@ from dwcp_replica.consensus.effects import EVERYONE, Applied, FromPeer, Input, R
 from dwcp_replica.consensus.replica import Replica
 from dwcp_runtime.wire.log import Entry, decode_batch
 from dwcp_runtime.wire.peer import Append, Appended, PeerMessage, Status
+from dwcp_sim.world.clock import WALL_START_MS
 from dwcp_sim.world.crypto import HashSigner, HashVerifier, genesis_of
-from dwcp_sim.world.host import WALL_START_MS
 
 SIZES: Final = (4, 7, 10, 13)
 PROTOCOLS: Final[tuple[Protocol, ...]] = ("pbft", "raft")

@@ -73,12 +73,12 @@ class _PlacementSimulation(Simulation):
         record = status.record
         me = status.me
         leads = status.active and me is not None and status.primary == me
-        is_due = timer.note_role(host.clock_ms, leads=leads, rotates=record.protocol == "pbft")
+        is_due = timer.note_role(host.clock.now_ms, leads=leads, rotates=record.protocol == "pbft")
         if not is_due or me is None:
             return
         successor = self.better(host, record, me)
         if successor is not None:
-            timer.gave(host.clock_ms)
+            timer.gave(host.clock.now_ms)
             self.moves.append(Move(me, successor, self.world.now_ms))
             host.feed(HandOver(successor))
 

@@ -113,7 +113,7 @@ class ModeSimulation(Simulation):
         self._is_stopped = True
 
     def _protocol(self, host: Host) -> Protocol:
-        return host.record.protocol
+        return host.role.record.protocol
 
     def _round(self, host: Host, reporter: NetworkReporter) -> None:
         """A member measures its network, reports it, and asks for a switch if necessary."""
@@ -128,7 +128,7 @@ class ModeSimulation(Simulation):
         envelope = None if network is None else reporter.envelope(modes, network, now_ms)
         if envelope is not None:
             host.feed(Submit(envelope))
-        preference = modes.preference(host.record, host.store.applied_index)
+        preference = modes.preference(host.role.record, host.store.applied_index)
         if preference is not None:
             host.feed(preference)
 

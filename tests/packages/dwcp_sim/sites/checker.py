@@ -48,14 +48,14 @@ class SitesChecker(Checker):
     def started(self, host: Host) -> None:
         """Note since when a member runs its code."""
         super().started(host)
-        self._started_ms[host.me] = host.clock_ms
+        self._started_ms[host.me] = host.clock.now_ms
 
     def sent(self, host: Host, message: PeerMessage) -> None:
         """Note the offers of an honest member."""
         super().sent(host, message)
         if isinstance(message, VersionOffer):
             self._offers[message.epoch, host.identity].append(message)
-            if host.clock_ms - self._started_ms[host.me] < SCALED["TRIAL_MS"] - 1:
+            if host.clock.now_ms - self._started_ms[host.me] < SCALED["TRIAL_MS"] - 1:
                 self._fail(host, "version: offered it before its code had run for a while")
 
     def durable(self, host: Host, record: Record) -> None:

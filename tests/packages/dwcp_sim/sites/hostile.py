@@ -140,7 +140,7 @@ class HostileSite:
                 continue
             if route_draw < 0.5:
                 pair = (sender.name, host.name)
-                host.world.deliver(pair, 1000, host.receive, sender.identity, order)
+                host.world.deliver(pair, 1000, host.links.receive, sender.identity, order)
             else:
                 host.world.deliver(("hostile", host.name), 1000, host.order, order)
 
@@ -328,9 +328,9 @@ class HostileSite:
         host = self._members[0]
         core = host.core._core
         self._offers |= core.ending.offers
-        if host.number is None or not core.leads:
+        if host.role.number is None or not core.leads:
             return
-        signed_for = range(core.n) if forges else (host.number,)
+        signed_for = range(core.n) if forges else (host.role.number,)
         for member in signed_for:
             offer = VersionOffer(core.record.epoch, version, FAR_FUTURE_MS, member, bytes(64))
             sig = host.signer.sign(offer.signing_bytes(core.membership.scope))
