@@ -138,6 +138,10 @@ class ResultMarks:
         """Load the marks of entries that are about to be replayed."""
         self._marks.update((mark.index, mark) for mark in marks)
 
+    def forget_after(self, last_index: int) -> None:
+        """Unload the marks of all later entries."""
+        self._marks = {index: mark for index, mark in self._marks.items() if index <= last_index}
+
     def begin_entry(self, index: int, failed_places: Iterable[int]) -> None:
         """Start an entry. `failed_places` lists the steps that a quorum has reported as failed."""
         mark = self.expected = self._marks.pop(index, None)

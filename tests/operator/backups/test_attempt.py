@@ -12,20 +12,26 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from dwcp.errors import BadCluster
-from dwcp.wire.operations import PutRequest
+from dwcp.trusted_history import TrustedHistory
+from dwcp.wire.operations import Command, PutRequest
+from dwcp.wire.records import MachineSetting, Settings
 from dwcp_console.maintenance import LAST_BACKUP_FILE
 from dwcp_operator.backups import attempt
 from dwcp_operator.backups.download import NotTakenError, make_permit
+from dwcp_operator.backups.errors import BackupError
+from dwcp_operator.backups.replay import Replay
 from dwcp_runtime.wire.backup import (
     BackupEnd,
     BackupEpochs,
     BackupOperations,
     BackupPart,
     ResultMark,
+    framed,
     parts_of,
 )
 from support.backups.schedule import STORE_BYTES, Schedule, scheduled, serving_in_thread
 from support.client.members import server_tls, signer
+from support.store import unsteady
 
 pytestmark = pytest.mark.thorough
 
@@ -326,3 +332,23 @@ def test_only_a_full_download_has_a_known_size(schedule: Schedule) -> None:
         schedule.take(incremental=9)
         totals = {report.task: report.total_bytes for report in schedule.reports}
         assert totals["downloading the backup from test-0"] == total_bytes
+
+
+def test_a_mark_for_a_future_entry_cannot_spoil_later_backups(schedule: Schedule) -> None:
+    """The test of the liar's own file does not reach that entry."""
+    settings = Settings(machine=MachineSetting(unsteady.NAME, 1))
+    schedule.start_over(encoded_settings=settings.encoded())
+    schedule.take(incremental=9)
+    false_mark = replace(mark(b"false"), index=3, place=3)
+    schedule.senders[0].tamper = partial(with_marks, (false_mark,))
+    schedule.take(incremental=9)
+    schedule.ledger.write(Command(b"steady"))
+    assert not is_tested(schedule.take(incremental=9))
+    assert schedule.restore().origin.index == 3
+
+    # A mark is still checked against the entries of its own file.
+    *first, end = with_marks((false_mark,), schedule.ledger.log())
+    joined = [*first, *schedule.ledger.after(3)[:-1], end]
+    replay = Replay(TrustedHistory(schedule.ledger.hash))
+    with pytest.raises(BackupError, match="other results"):
+        replay.take("the backup", map(framed, joined))

@@ -100,8 +100,8 @@ class Schedule:
     def new_ledger(self, **genesis: Any) -> Ledger:
         """The start of the cluster's history, with an empty document "notes"."""
         members = Members(urls=self.urls).genesis.members
-        settings = Settings(quota_bytes=QUOTA_BYTES).encoded()
-        ledger = Ledger(members=members, encoded_settings=settings, **genesis)
+        genesis.setdefault("encoded_settings", Settings(quota_bytes=QUOTA_BYTES).encoded())
+        ledger = Ledger(members=members, **genesis)
         ledger.store.key_store.frontiers.create("notes", b"", 1)
         return ledger
 

@@ -410,6 +410,8 @@ class Importer:
         if problem := version_problem(self._chain.current.version):
             raise UncheckableError(problem)
         self.documents.follow_epochs()
+        # Nobody has checked an earlier file's marks for later entries, so they may be forged.
+        self._results.forget_after(self._ahead[-1].header.index if self._ahead else self._index)
         self._results.expect(head.results)
 
     def _end_documents(self) -> None:
