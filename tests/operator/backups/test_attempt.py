@@ -7,16 +7,28 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
+import msgspec
 import pytest
 from aiohttp import web
 from msgspec.structs import replace
 
+from dwcp.directory import GENESIS_FILE
 from dwcp.errors import BadCluster
 from dwcp.trusted_history import TrustedHistory
+from dwcp.wire.epoch_chain import RecordsPage
 from dwcp.wire.operations import Command, PutRequest
-from dwcp.wire.records import MachineSetting, Settings
+from dwcp.wire.records import (
+    EpochRecord,
+    MachineSetting,
+    Member,
+    Settings,
+    SignedGenesis,
+    genesis_signing_bytes,
+)
+from dwcp.wire.sites import SiteMember, founding_record
 from dwcp_console.maintenance import LAST_BACKUP_FILE
 from dwcp_operator.backups import attempt
+from dwcp_operator.backups.chain_tip import TipFile
 from dwcp_operator.backups.download import NotTakenError, make_permit
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.replay import Replay
@@ -31,6 +43,7 @@ from dwcp_runtime.wire.backup import (
 )
 from support.backups.schedule import STORE_BYTES, Schedule, scheduled, serving_in_thread
 from support.client.members import server_tls, signer
+from support.replica.site_keys import NAMES, list_of, policy_of
 from support.store import unsteady
 
 pytestmark = pytest.mark.thorough
@@ -352,3 +365,61 @@ def test_a_mark_for_a_future_entry_cannot_spoil_later_backups(schedule: Schedule
     replay = Replay(TrustedHistory(schedule.ledger.hash))
     with pytest.raises(BackupError, match="other results"):
         replay.take("the backup", map(framed, joined))
+
+
+def test_an_image_that_the_chain_lacks_is_not_noted_as_stored(schedule: Schedule) -> None:
+    """Otherwise the member would leave that image out of all later backups."""
+    schedule.set_notes("ab", "ab", "ab", "ab")
+    (notes,) = schedule.senders[0].documents
+    notes.collect(notes.heads)
+    schedule.senders[1].documents = []
+    start_chain(schedule)
+    tip = TipFile(schedule.catalog, "test").load()
+    noted = [list(tip.versions.get(member.identity, {})) for member in schedule.genesis.members]
+    assert noted == [[], [], ["notes"], ["notes"]]
+
+
+def test_a_site_asks_the_others_first_and_gets_data_only_from_its_own_member(
+    tmp_path: Path,
+) -> None:
+    requests = []
+
+    async def answer(request: web.Request) -> web.Response:
+        if request.match_info["path"] == "epochs":
+            return web.Response(body=msgspec.msgpack.encode(RecordsPage(())))
+        requests.append((request.match_info["site"], request.match_info["path"]))
+        return web.Response(status=503)
+
+    app = web.Application()
+    app.router.add_get("/{site}/dwcp/v1/{path:.*}", answer)
+    tls, certificate = server_tls(0)
+    schedule = Schedule(tmp_path)
+    schedule.permit_file = tmp_path / "permit"
+    with serving_in_thread(app, ssl=tls) as server:
+        genesis = found_sites(tmp_path, str(server.make_url("/")), certificate)
+        schedule.permit_file.write_bytes(make_permit(genesis, signer("stranger")))
+        with pytest.raises(BadCluster, match="this site has no member"):
+            schedule.take()
+        schedule.permit_file.write_bytes(make_permit(genesis, signer("paris")))
+        with pytest.raises(NotTakenError, match="no member sent its documents"):
+            schedule.take()
+    *earlier, last = requests
+    assert last == ("paris", "backup/documents")
+    assert {site for site, path in earlier if path == "backup/witness"} == set(NAMES) - {"paris"}
+    assert {site for site, path in earlier if path == "status"} == set(NAMES)
+
+
+def found_sites(folder: Path, url: str, certificate: bytes) -> EpochRecord:
+    """Write the genesis of four sites. Each member's URL ends with the name of its site."""
+    policy = policy_of(NAMES)
+    lists = []
+    for site in NAMES:
+        name = f"test-{site}-0"
+        member = Member(name, signer(name).public_key, certificate, f"{site}:1", url + site)
+        lists.append(list_of(policy, site, SiteMember(member, bytes(64))))
+    genesis = founding_record("test", policy, lists)
+    message = genesis_signing_bytes(genesis)
+    signatures = tuple(signer(member.name).sign(message) for member in genesis.members)
+    signed = SignedGenesis(genesis, bytes(64), signatures)
+    (folder / GENESIS_FILE).write_bytes(msgspec.msgpack.encode(signed))
+    return genesis

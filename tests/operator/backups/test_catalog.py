@@ -150,7 +150,8 @@ def test_short_chains_spare_the_longest_chain_of_each_recent_day(tmp_path: Path)
     assert catalog.expired("demo", 2, 0, 9 * DAY_S, incremental=1) == shorter_or_older
     assert catalog.expired("demo", 2, 0, 9 * DAY_S) == shorter_or_older + at_noon
     (tmp_path / name(5, 2)).touch()
-    assert catalog.expired("demo", 2, 0, 9 * DAY_S, incremental=1) == shorter_or_older + at_noon
+    for incremental in (1, 2):  # now only an expired chain is shorter than planned
+        assert catalog.expired("demo", 2, 0, 9 * DAY_S, incremental) == shorter_or_older + at_noon
 
 
 @pytest.mark.parametrize(

@@ -98,15 +98,15 @@ def test_without_the_trail_only_the_right_hash_shows_that_a_history_continues() 
         ("a=1 b=1", "a=2 b=1"),  # another value
         ("a=1 a=2", "a=1 a=3"),  # another value in the last revision
         ("a=1 b=1 a=1 b=1", "a=1 b=1 b=1 a=1"),  # written at another revision
-        ("a=1 b=1 a=1 b=1", "b=1 a=1 a=1 b=1"),  # created at another revision
-        ("b=1 c=1", "b=1 d=1"),  # another key
+        ("a=1 c=1 a=1", "c=1 a=1 a=1"),  # created at another revision
+        ("b=1 e=1", "b=1 d=1"),  # another key
     ],
 )
 def test_one_surviving_key_shows_a_branch(older: str, newer: str) -> None:
     def puts(text: str) -> list[Operation]:
         return [PutRequest(*pair.split(b"=")) for pair in text.encode().split()]
 
-    later = [*puts("0=1 b=2 0=2 0=3"), COMPACT]
+    later = [*puts("0=1 b=2 0=2 0=3"), DeleteRangeRequest(b"c"), COMPACT]
     for first, second in ((older, newer), (newer, older)):
         backup = without_trail(store_after(*puts(first)))
         assert break_in_store(backup, store_after(*puts(first), *later)) is None

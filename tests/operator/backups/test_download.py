@@ -123,7 +123,7 @@ async def test_other_sites_get_no_full_permit_and_may_send_only_16_mib(tmp_path:
 async def test_a_straggler_gets_three_times_as_long_as_the_others_took(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, late_s: int, *, is_awaited: bool
 ) -> None:
-    """Three members take 1000 s. The event loop's clock then jumps to the last one's answer."""
+    """The third member takes 1000 s. The event loop's clock then jumps to the last answer."""
     clock = Clock(now_s=700.0)
     monkeypatch.setattr(download, "time", clock)
     monkeypatch.setattr(download, "PAUSE_S_MAX", 10**6)
@@ -136,7 +136,10 @@ async def test_a_straggler_gets_three_times_as_long_as_the_others_took(
             await asyncio.sleep(0)
 
     async def answer(request: web.Request) -> web.Response:
-        clock.now_s = 1700.0
+        if request.match_info["member"] == "2":
+            await until(lambda: len(reports) == 2, what="the quick downloads")
+            await let_the_downloader_react()
+            clock.sleep(1000)
         if request.match_info["member"] == "3":
             await until(lambda: len(reports) == 3, what="the other downloads")
             await let_the_downloader_react()

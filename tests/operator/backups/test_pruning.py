@@ -145,6 +145,13 @@ def test_incremental_backups_let_a_busy_cluster_prune(schedule: Schedule) -> Non
     assert schedule.numbers() == [[0, 1, 2], [0]]
 
 
+def test_a_tested_backup_reads_its_chain_once(schedule: Schedule) -> None:
+    full = Path(schedule.take()["file"])
+    schedule.take(keep=1, incremental=9)
+    checks = [report for report in schedule.reports if report.task == f"checking {full.stem}"]
+    assert sum(report.done_bytes == report.total_bytes for report in checks) == 1
+
+
 def test_writes_in_an_untested_backup_are_protected_too(schedule: Schedule) -> None:
     for _ in range(2):
         schedule.take(keep=1, incremental=9)

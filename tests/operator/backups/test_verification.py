@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -42,7 +43,8 @@ def verdicts_in(source: Path, trusted: TrustedHistory) -> list[object]:
 def origin_of(file: Path) -> Origin:
     replay = Replay(TrustedHistory(None), starts_cluster=True)
     replay.take_file("the backup", file)
-    return replay.finish().origin
+    stored = msgspec.msgpack.encode(replay.finish().origin)
+    return msgspec.msgpack.decode(stored, type=Origin)
 
 
 def restored_from(origin: Origin) -> TrustedHistory:
