@@ -20,7 +20,7 @@ from dwcp.wire.chain import Certificate, EntryHeader, VoteSig, vote_signing_byte
 from dwcp.wire.documents.frontiers import Frontier, compress_image, decompress_image, image_digest
 from dwcp.wire.epoch_chain import PackedRecords, RecordChain
 from dwcp.wire.operations import DocumentRequest
-from dwcp_operator.backups.documents import joined_parts
+from dwcp_operator.backups.documents import insert, joined_parts
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.increment import NewDocuments
 from dwcp_operator.backups.replay import Replay, Verified
@@ -557,3 +557,45 @@ def test_an_edit_that_a_revoked_client_adds_to_a_backup_is_not_proven(tmp_path: 
     texts, verified = restore([*genuine, BackupOperations((added,))])
     assert texts["notes"] == "abX"
     assert verified.importer.signers.judge(trusted).needs_consent
+
+
+def member_file(path: Path, *parts: BackupPart) -> Path:
+    path.write_bytes(b"".join(map(framed, (*parts, END))))
+    return path
+
+
+@pytest.mark.thorough
+def test_a_witness_counts_only_for_its_own_member_and_list(tmp_path: Path) -> None:
+    holdings = holding_all(document_with("ab"))
+    replay = replayed(*certified_state())
+
+    def is_kept(sender: int, signer: int, signed: list[Holding], sent: list[Holding]) -> bool:
+        witness = witness_of(signed, GENESIS, KEYS.signers[signer], 5000)
+        file = member_file(tmp_path / "answer", *document_parts([witness], sent))
+        listed, *_ = joined_parts([(KEYS.signers[sender].public_key, file)], replay)
+        return witness in listed.witnesses
+
+    assert is_kept(sender=0, signer=0, signed=holdings, sent=holdings)
+    assert not is_kept(sender=0, signer=1, signed=holdings, sent=holdings)
+    assert not is_kept(sender=1, signer=0, signed=holdings, sent=holdings)
+    assert not is_kept(sender=0, signer=0, signed=[], sent=holdings)
+    assert not is_kept(sender=0, signer=0, signed=holdings, sent=[])
+
+
+def test_an_answer_that_is_cut_short_or_has_no_witness_is_ignored(tmp_path: Path) -> None:
+    without_witness = member_file(tmp_path / "without-witness")
+    cut_short = tmp_path / "cut-short"
+    cut_short.touch()
+    key = KEYS.signers[0].public_key
+    files = [(key, without_witness), (key, cut_short)]
+    listed, *_ = joined_parts(files, replayed(*certified_state()))
+    assert not listed.witnesses
+
+
+@pytest.mark.parametrize("count", range(4))
+def test_parts_are_inserted_just_before_the_end(tmp_path: Path, count: int) -> None:
+    existing = [BackupRecords(((b"key", bytes(size)),)) for size in range(count)]
+    added = BackupRecords(())
+    file = member_file(tmp_path / "backup", *existing)
+    insert([added], file)
+    assert file.read_bytes() == b"".join(map(framed, (*existing, added, END)))
