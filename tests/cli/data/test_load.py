@@ -20,7 +20,7 @@ from dwcp.wire.constants import MAX_ENVELOPE_BYTES, MAX_KEY_BYTES
 from dwcp_cli.group import dwcp
 from support.cli.local import MANIFEST, Local
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 
 MANY = {b"l/%05d" % number: b"%d" % number for number in range(8000)}
 
@@ -68,6 +68,7 @@ def test_what_get_prints_is_read_back(shared: Local, client: SyncClient) -> None
     assert load(shared, text) == "Already as in the file: 22 keys\n"
 
 
+@pytest.mark.slow
 def test_a_bad_file_changes_nothing(shared: Local, client: SyncClient) -> None:
     client.put("l/a", "kept")
     bad_files = {
@@ -80,6 +81,7 @@ def test_a_bad_file_changes_nothing(shared: Local, client: SyncClient) -> None:
         assert values(client) == {b"l/a": b"kept"}
 
 
+@pytest.mark.slow
 def test_existing_keys_need_overwrite(shared: Local, client: SyncClient) -> None:
     client.execute(Put("l/a", "old"), Put("l/other", "old"))
     text = file_with((b"l/a", b"new"), (b"l/b", b"new"))
@@ -89,6 +91,7 @@ def test_existing_keys_need_overwrite(shared: Local, client: SyncClient) -> None
     assert values(client) == {b"l/a": b"new", b"l/b": b"new", b"l/other": b"old"}
 
 
+@pytest.mark.slow
 def test_a_lock_is_neither_replaced_nor_brought_back(shared: Local, client: SyncClient) -> None:
     lease = client.lease_grant(600).id
     client.put("l/lock", "holder", lease=lease)
@@ -104,6 +107,7 @@ def test_a_lock_is_neither_replaced_nor_brought_back(shared: Local, client: Sync
     assert [kv.lease for kv in client.get(prefix="l/")] == [0]
 
 
+@pytest.mark.slow
 def test_the_size_limit_is_that_of_a_put(shared: Local, client: SyncClient) -> None:
     for size_bytes in range(MAX_ENVELOPE_BYTES, 0, -1):
         try:
@@ -134,6 +138,7 @@ def start_loading_many(local: Local, folder: Path, *options: str) -> subprocess.
     )
 
 
+@pytest.mark.slow
 def test_ctrl_c_reports_exactly_what_remains(
     shared: Local, client: SyncClient, tmp_path: Path
 ) -> None:
@@ -152,6 +157,7 @@ def test_ctrl_c_reports_exactly_what_remains(
     assert values(client) == MANY
 
 
+@pytest.mark.slow
 def test_after_an_outage_no_key_is_written_twice(cluster: Local, tmp_path: Path) -> None:
     cluster.start()
     members = [psutil.Process(pid) for pid in cluster.pids().values()]
@@ -176,6 +182,7 @@ def test_after_an_outage_no_key_is_written_twice(cluster: Local, tmp_path: Path)
         assert {kv.version for kv in client.scan(prefix="l/")} == {1}
 
 
+@pytest.mark.slow
 def test_rights_rules_and_room_are_checked_first(cluster: Local, tmp_path: Path) -> None:
     manifest = tmp_path / "manifest.yaml"
     manifest.write_text(MANIFEST.read_text() + "  appendOnly: [l/log/]\n  quota: 32Mi\n")
