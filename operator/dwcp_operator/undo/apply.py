@@ -90,15 +90,7 @@ class Undo:
         self._plan.sync()  # after a crash, the next run must see that this undo is unfinished
 
     async def _compare_batch(self, client: Client, rows: list[Row]) -> None:
-        changes: list[LastChange] = []
-        while remaining := rows[len(changes) :]:
-            request = LastChangesRequest(tuple(row.key for row in remaining))
-            answer = await client.execute(request)
-            (result,) = answer.results
-            if isinstance(result, Failure):
-                raise refusal(result, request, client.record)
-            assert isinstance(result, LastChangesResponse), "a read has no other result"
-            changes += result.changes
+        changes = await _last_changes(client, rows)
         for row, change in zip(rows, changes, strict=True):
             self._compare_row(row, change)
             if row.state in TO_WRITE and (reason := await self._why_refused(client, row)):
@@ -150,7 +142,7 @@ class Undo:
 
     def _is_as_before(self, row: Row, last: LastChange) -> bool:
         if row.value is None:
-            return row.seen_revision == 0
+            return not last.value_hash
         return last.value_hash == sha256(row.value).digest() and last.lease == self._lease_of(row)
 
     def _lease_of(self, row: Row) -> int:
@@ -210,6 +202,7 @@ class Undo:
             self._note_revision(result.revision)
             self._finish(rows, State.UNDONE)
             return []
+        changed = []
         unchanged = []
         for row, found in zip(rows, result.responses, strict=True):
             assert isinstance(found, RangeResponse), "this branch only reads"
@@ -217,8 +210,12 @@ class Undo:
             if mod_revision == row.seen_revision:
                 unchanged.append(row)
             else:
-                self._finish([row], State.CHANGED)
-        assert len(unchanged) < len(rows), "a condition has failed"
+                changed.append(row)
+        assert changed, "a condition has failed"
+        # The other write may have the same value, for example if an interrupted run has sent it.
+        changes = await _last_changes(client, changed)
+        for row, change in zip(changed, changes, strict=True):
+            self._finish([row], State.SAME if self._is_as_before(row, change) else State.CHANGED)
         return unchanged
 
     async def _send_largest(self, client: Client, row: Row) -> None:
@@ -275,6 +272,19 @@ class Undo:
         done_bytes = self._progress.done_bytes + sum(row.size_bytes for row in rows)
         self._progress = replace(self._progress, done_bytes=done_bytes)
         self._on_progress(self._progress)
+
+
+async def _last_changes(client: Client, rows: list[Row]) -> list[LastChange]:
+    changes: list[LastChange] = []
+    while remaining := rows[len(changes) :]:
+        request = LastChangesRequest(tuple(row.key for row in remaining))
+        answer = await client.execute(request)
+        (result,) = answer.results
+        if isinstance(result, Failure):
+            raise refusal(result, request, client.record)
+        assert isinstance(result, LastChangesResponse), "a read has no other result"
+        changes += result.changes
+    return changes
 
 
 async def _in_parallel(

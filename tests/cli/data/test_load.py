@@ -175,9 +175,9 @@ def test_after_an_outage_no_key_is_written_twice(cluster: Local, tmp_path: Path)
         assert process.returncode in (4, 5), messages
         assert "got no answer" in messages
 
-        # Writes of the first run may still arrive. The second run then reports them as skipped.
+        # Writes of the first run may still arrive.
         second_run = cluster.dwcp("load", str(tmp_path / "many.json"))
-        assert second_run.returncode in (0, 6), second_run.stderr
+        assert second_run.returncode == 0, second_run.stderr
         assert values(client) == MANY
         assert {kv.version for kv in client.scan(prefix="l/")} == {1}
 

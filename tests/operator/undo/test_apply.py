@@ -177,3 +177,18 @@ async def test_a_write_without_a_condition_needs_overwrite(plan: Plan, client: C
         await undo.write(client)
         assert plan.count(state) == 1
     assert (await client.get(key)).value == value
+
+
+async def test_a_concurrent_write_of_the_wanted_value_is_no_conflict(
+    plan: Plan, client: Client
+) -> None:
+    created = await mistaken_put(client, b"created", None)
+    await save(plan, client, created, KeyChange(b"equal", b"old"), KeyChange(b"different", b"old"))
+    undo = await compare(plan, client)
+    await client.delete("created")
+    await client.put("equal", "old")
+    await client.put("different", "new")
+
+    await undo.write(client)
+    assert states(plan) == {"created": "same", "equal": "same", "different": "changed"}
+    assert undo.written is None
