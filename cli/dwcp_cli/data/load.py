@@ -10,6 +10,7 @@ A load works like an undo whose old values come from that file, so it uses dwcp_
 
 from __future__ import annotations
 
+import sqlite3
 import sys
 from functools import partial
 from typing import BinaryIO, Final
@@ -25,7 +26,7 @@ from dwcp_cli.common.options import SOURCE, timeout_option
 from dwcp_cli.common.output import RESULT, cell_text, say, warn
 from dwcp_cli.common.progress import byte_progress, progress
 from dwcp_cli.data.export_reader import BadExportError, ExportReader
-from dwcp_cli.data.keys import Source, with_client
+from dwcp_cli.data.keys import EXIT_INDETERMINATE, Source, until_the_reader_leaves, with_client
 from dwcp_cli.data.undo import EXIT_KEYS_LEFT, print_data, print_summary
 from dwcp_operator.undo.apply import Undo
 from dwcp_operator.undo.errors import UndoError
@@ -87,7 +88,7 @@ def load(
                 with byte_progress() as on_progress:
                     connected(partial(run.write, on_progress=on_progress))
             finally:
-                _report(run, plan)
+                _report_writes(run, plan, sys.exception())
         if plan.count(*LEFT_ALONE):
             sys.exit(EXIT_KEYS_LEFT)
 
@@ -114,6 +115,18 @@ def _check(run: Undo, plan: Plan, connected: WithClient) -> None:
         )
     with progress("checking the room"):
         connected(partial(require_room, plan=plan, warn=warn))
+
+
+def _report_writes(run: Undo, plan: Plan, failure: BaseException | None) -> None:
+    if isinstance(failure, sqlite3.Error):
+        # SQLite may have rolled back the states of keys that are written.
+        warn("some keys may be loaded already")
+        return
+    try:
+        with until_the_reader_leaves():
+            _report(run, plan)
+    except OSError as error:  # don't exit with code 1, which would mean "refused"
+        fail(EXIT_INDETERMINATE, f"keys may be loaded, but printing failed: {error.strerror}")
 
 
 def _report(run: Undo, plan: Plan) -> None:

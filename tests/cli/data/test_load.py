@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+import os
 import signal
 import subprocess
 from collections.abc import Iterator
@@ -201,3 +202,43 @@ def test_rights_rules_and_room_are_checked_first(cluster: Local, tmp_path: Path)
     assert "the store lacks" in load(cluster, file_with(*large), code=1)
     with SyncClient.from_directory(cluster.root) as client:
         assert values(client) == {b"l/log/1": b"old"}
+
+
+@pytest.mark.slow
+@pytest.mark.linux
+def test_a_report_that_cannot_be_printed_is_no_refusal(shared: Local, client: SyncClient) -> None:
+    command = [*shared.command, "load", "-", f"--data={shared.root}"]
+    text = file_with((b"l/a", b"1"))
+    run = partial(
+        subprocess.run, command, input=text, stderr=subprocess.PIPE, text=True, timeout=90
+    )
+    reading_end, writing_end = os.pipe()
+    os.close(reading_end)
+    with os.fdopen(writing_end, "w") as closed_pipe:
+        assert run(stdout=closed_pipe).returncode == 0
+    assert values(client) == {b"l/a": b"1"}
+
+    with Path("/dev/full").open("w") as full_disk:
+        result = run(stdout=full_disk)
+    assert result.returncode not in (0, 1)
+    assert "may be loaded" in result.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.linux
+def test_no_counts_are_printed_after_the_temporary_copy_fails(
+    shared: Local, client: SyncClient, tmp_path: Path
+) -> None:
+    path = tmp_path / "larger-than-the-cache.json"
+    path.write_text(file_with(*((key, bytes(1000)) for key in MANY)))
+    command = [*shared.command, "load", str(path), f"--data={shared.root}"]
+    with (
+        client.watch("l/00000") as watch,
+        subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as process,
+    ):
+        watch.poll(120_000)
+        psutil.Process(process.pid).rlimit(psutil.RLIMIT_FSIZE, (1, 1))
+        output, _ = process.communicate(timeout=120)
+    assert b"Not written yet" not in output
+    assert b"may be loaded" in output
+    assert b"Set TMPDIR" in output
