@@ -30,6 +30,7 @@ ENTRY_BYTES_MAX: Final = 3 * MAX_ENVELOPE_BYTES
 """Enough for the largest key and value in base64, even if a tool has escaped each slash."""
 _NOT_WHITESPACE: Final = re.compile(r"[^ \t\r\n]")
 _ADVICE: Final = 'The file must be one complete object {"kvs": [...]}, as `get -o json` prints it'
+_BYTE_ORDER_MARK_STARTS: Final = ("\xef", "\xfe", "\xff")
 
 
 class BadExportError(Exception):
@@ -79,6 +80,8 @@ class ExportReader:
 
     def puts(self) -> Iterator[PutRequest]:
         """Yield a put for each key. Raises BadExportError, possibly after the last key."""
+        if self._json.peek() in _BYTE_ORDER_MARK_STARTS:
+            raise BadExportError("the file's encoding is wrong. Save it as UTF-8 without a BOM")
         fields: dict[str, object] = {}
         for _ in self._json.items("{", "}"):
             name = self._json.value()
@@ -129,7 +132,7 @@ class ExportReader:
         if outline.more:
             raise BadExportError("the file lacks keys (`more` is true). Export without --limit")
         # Any other wrong count is accepted, because users filter the list with tools such as jq.
-        if outline.count and not outline.kvs:
+        if outline.count and outline.kvs is None:
             raise BadExportError("the file has a count, but no keys. Export without --count-only")
         if outline.kvs is None and not outline.omits_empty_fields:
             raise BadExportError(f"the file has no list `kvs`. {_ADVICE}")

@@ -29,6 +29,7 @@ def read(text: str) -> list[PutRequest]:
     ("content", "puts"),
     [
         ({"kvs": [], "count": 0}, []),
+        ({"kvs": [], "count": 9}, []),  # a filter has matched no key
         ({"header": ETCD_HEADER}, []),
         ({"count": 9, "kvs": [ENTRY], "more": False}, [PUT]),
         ({"kvs": [KEY_ONLY, ENTRY], "header": ETCD_HEADER}, [PutRequest(b"b", b""), PUT]),
@@ -119,3 +120,10 @@ def test_a_file_that_changes_meanwhile_is_refused(tmp_path: Path) -> None:
         path.write_text("{}")
         with pytest.raises(BadExportError, match="changed"):
             next(puts)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_the_error_names_a_byte_order_mark(encoding: str) -> None:
+    file = BytesIO('{"kvs": []}'.encode(encoding))
+    with pytest.raises(BadExportError, match="without a BOM"):
+        list(ExportReader(file, ignore_progress).puts())
