@@ -362,7 +362,9 @@ class _Start:
             return f"{line} to change the clients {', '.join(status.pending_clients)}"
         missing = _not_ready(status)
         line += f": {status.ready_replicas} of {len(status.members)} members are ready"
-        return f"{line}; not ready: {', '.join(missing)}" if missing else line
+        if not missing:
+            return f"{line}; the cluster is finishing its start or a change"
+        return f"{line}; not ready: {', '.join(missing)}"
 
     def too_slow(self, layout: Layout, *, stops: bool) -> str:
         """Describe the timeout, and what happens to the cluster."""
