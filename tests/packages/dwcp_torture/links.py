@@ -48,7 +48,7 @@ class Links:
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(self, *_: object) -> None:
+    async def __aexit__(self, *_exception: object) -> None:
         while self._servers:
             _, server = self._servers.popitem()
             server.close()
