@@ -16,7 +16,7 @@ from dwcp_operator.backups.first_revision import (
     shared_revision,
 )
 
-NOW_S = 1_800_000_000
+NOW_S = 1_800_000_000.0
 HOUR_S = 3600
 WRITES = 40_000 * HOUR_S
 """More than a cluster can write in an hour."""
@@ -52,7 +52,7 @@ def test_fifty_years_of_full_load_and_daily_restores_fit_into_14_digits() -> Non
 
 @pytest.mark.parametrize("last", [5, revision_at(NOW_S + 24 * HOUR_S), LATEST_REVISION])
 @pytest.mark.parametrize("now_s", [0, 1000, 2**32, 2**42])
-def test_a_wrong_clock_still_gives_new_revisions_of_14_digits(last: int, now_s: int) -> None:
+def test_a_wrong_clock_still_gives_new_revisions_of_14_digits(last: int, now_s: float) -> None:
     proposed = revision_at(now_s)
     assert first_revision(last, proposed) != first_revision(last, proposed)
     for _ in range(200):
@@ -68,7 +68,7 @@ def test_a_restore_after_one_with_a_fast_clock_still_jumps_ahead() -> None:
 
 
 @pytest.mark.parametrize("now_s", [0, NOW_S])
-def test_other_sites_accept_the_revision_that_one_has_chosen(now_s: int) -> None:
+def test_other_sites_accept_the_revision_that_one_has_chosen(now_s: float) -> None:
     chosen = first_revision(5, revision_at(now_s))
     assert first_revision(5, chosen) == chosen
 

@@ -265,3 +265,12 @@ def test_the_newest_known_records_expose_a_log_that_outlives_its_epoch() -> None
     for own, known in permutations((before, after)):
         with pytest.raises(BackupError, match="does not continue entry 3 and epoch 1"):
             forged.check_contains(own, known.importer.documents.chain)
+
+
+def test_a_time_before_the_first_list_is_refused_if_the_state_has_documents() -> None:
+    cluster = Cluster("a")
+    cluster.store.key_store.frontiers.create("notes", b"", 1)
+    head, state, *_, end = cluster.checkpoint()
+    witness = witness_of([], cluster.hash, signer("member-0"), time_of_entry(5))
+    with pytest.raises(BackupError, match="begins after that time"):
+        restore([head, state, *document_parts([witness], []), end], time_of_entry(4))

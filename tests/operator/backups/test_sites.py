@@ -50,9 +50,12 @@ def test_the_restore_pod_needs_a_key_that_took_part_or_the_genesis(tmp_path: Pat
     names = (str(backup), str(backup))
     file = tmp_path / "joined"
     without_genesis = Sources(load_history(None), print)
-    sites = sites_of(without_genesis.assemble(names[:1], file).record)
+    verified = without_genesis.assemble(names[:1], file)
+    sites = sites_of(verified.record)
     assert sites is not None
-    origin, _ = prepare_site_backup(without_genesis, names, (), file, sites.policy.sites[0].key)
+    origin, loss = prepare_site_backup(without_genesis, names, (), file, sites.policy.sites[0].key)
+    summary = verified.row("", 0)
+    assert loss.startswith(f"the data ends at {summary['time']}; ")
 
     new_key = signer("new site").public_key
     with pytest.raises(BackupError, match="add --genesis"):
