@@ -262,13 +262,14 @@ def add_site(sites: Sites, name: str, python_path: str) -> Site:
 
 
 def test_nothing_that_was_frozen_has_been_recorded_again() -> None:
+    never_released = ":(exclude)tests/release/fixtures/0.1.0"
     for commit in FROZEN.values():
         changes = ("diff", "--exit-code", "--stat", "--no-renames", "--diff-filter=MD", commit)
-        run("git", *changes, "--", "tests/release/logs", "tests/release/fixtures")
+        run("git", *changes, "--", "tests/release/logs", "tests/release/fixtures", never_released)
         # The diff misses fixtures that were added to a release after its commit.
         edits = ("log", "--oneline", "--no-renames", "--diff-filter=MD", f"{commit}..")
         released = run("git", "ls-tree", "--name-only", commit, "tests/release/fixtures/")
-        assert not run("git", *edits, "--", *released.split())
+        assert not run("git", *edits, "--", *released.split(), never_released)
 
 
 def test_no_frozen_number_has_been_edited() -> None:
