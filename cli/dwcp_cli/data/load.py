@@ -26,8 +26,8 @@ from dwcp_cli.common.options import SOURCE, timeout_option
 from dwcp_cli.common.output import RESULT, cell_text, say, warn
 from dwcp_cli.common.progress import byte_progress, progress
 from dwcp_cli.data.export_reader import BadExportError, ExportReader
-from dwcp_cli.data.keys import EXIT_INDETERMINATE, Source, until_the_reader_leaves, with_client
-from dwcp_cli.data.undo import EXIT_KEYS_LEFT, print_data, print_summary
+from dwcp_cli.data.keys import Source, with_client
+from dwcp_cli.data.undo import EXIT_KEYS_LEFT, print_data, print_summary, printing_after_writes
 from dwcp_operator.undo.apply import Undo
 from dwcp_operator.undo.errors import UndoError
 from dwcp_operator.undo.plan import LEFT_ALONE, Plan, State, temporary_plan
@@ -122,11 +122,8 @@ def _report_writes(run: Undo, plan: Plan, failure: BaseException | None) -> None
         # SQLite may have rolled back the states of keys that are written.
         warn("some keys may be loaded already")
         return
-    try:
-        with until_the_reader_leaves():
-            _report(run, plan)
-    except OSError as error:  # don't exit with code 1, which would mean "refused"
-        fail(EXIT_INDETERMINATE, f"keys may be loaded, but printing failed: {error.strerror}")
+    with printing_after_writes():
+        _report(run, plan)
 
 
 def _report(run: Undo, plan: Plan) -> None:

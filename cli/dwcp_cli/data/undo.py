@@ -15,6 +15,8 @@ import base64
 import os
 import re
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
@@ -35,7 +37,7 @@ from dwcp_cli.common.trust import (
     ACCEPT_UNPROVEN,
     exit_on_backup_errors,
 )
-from dwcp_cli.data.keys import Source, with_client
+from dwcp_cli.data.keys import EXIT_INDETERMINATE, Source, until_the_reader_leaves, with_client
 from dwcp_operator.undo.apply import Undo
 from dwcp_operator.undo.errors import UndoError
 from dwcp_operator.undo.plan import LEFT_ALONE, SUFFIX, TO_WRITE, Plan, State, open_plan
@@ -224,11 +226,23 @@ def _carry_out(run: Undo, plan: Plan, connected: WithClient, *, is_confirmed: bo
             fail(EXIT_REFUSED, "nothing was changed. To make these changes, add --yes")
         with byte_progress() as on_progress, exit_on(EXIT_REFUSED, UndoError):
             connected(partial(run.write, on_progress=on_progress, deletes_first=deletes_first))
-        say(f"\nWrote {run.written or 'nothing'}.")
-        print_summary(plan, _HEADINGS)
-    print_data(plan, run.written)
+        with printing_after_writes():
+            say(f"\nWrote {run.written or 'nothing'}.")
+            print_summary(plan, _HEADINGS)
+    with printing_after_writes():
+        print_data(plan, run.written)
     if plan.count(*LEFT_ALONE):
         sys.exit(EXIT_KEYS_LEFT)
+
+
+@contextmanager
+def printing_after_writes() -> Iterator[None]:
+    """Keep a failure to print from ending the command with code 1, which means "refused"."""
+    try:
+        with until_the_reader_leaves():
+            yield
+    except OSError as error:
+        fail(EXIT_INDETERMINATE, f"keys may be written, but printing failed: {error.strerror}")
 
 
 def _ask() -> bool:
