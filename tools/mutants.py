@@ -58,20 +58,28 @@ CODE: Final = (
 TESTS: Final = (
     "tests/cli/cluster/test_audit.py",
     "tests/cli/cluster/test_backup.py",
+    "tests/cli/data/test_load.py",
     "tests/cli/data/test_undo.py",
     "tests/operator",
-    "tests/replica/consensus/pbft",
-    "tests/replica/consensus/rules",
+    "tests/replica/consensus/pbft/test_giving_up.py",
+    "tests/replica/consensus/rules/test_suspicion.py",
     "tests/replica/consensus/state",
     "tests/replica/node/clients/test_disputes.py",
+    "tests/runtime/test_large_files.py",
 )
 IN_CI: Final = "not (slow or kube or lint)"
 PACKAGE_FOLDERS: Final = ("cli", "client", "gateway", "operator", "replica", "runtime")
-SLOW_IMPORTS: Final = ("aiohttp.web", "cryptography.x509", "kubernetes.aio.config", "pydantic.main", "yaml")
+SLOW_IMPORTS: Final = (
+    "aiohttp.web",
+    "cryptography.x509",
+    "kubernetes.aio.config",
+    "pydantic.main",
+    "yaml",
+)
 CLASS_OPTIONS: Final = ("frozen", "kw_only", "slots")
-TESTS_S_MAX: Final = 30
+TESTS_S_MAX: Final = 60
 """No further test is added for a mutant once its tests take this long together."""
-RUN_S_MAX: Final = 120
+RUN_S_MAX: Final = 150
 CLEANUP_S_MAX: Final = 20
 LOG: Final = Path("pytest.log")
 
