@@ -771,3 +771,58 @@ async def test_a_schedule_waits_while_the_history_went_back() -> None:
         del cluster_status["conditions"]
         await reconciler.round()
         assert server.names("pods")
+
+
+async def test_attempts_are_counted_and_the_third_failure_in_a_row_stalls() -> None:
+    async with serving() as (server, api):
+        put_cluster(server)
+        server.put("dwcpbackups", backup(schedule=RARELY))
+        reconciler = new_reconciler(api)
+        for phase, taken, failures in (
+            ("Succeeded", 1, 0),
+            *(("Failed", 1, count) for count in (1, 2, 3, 4)),
+            ("Succeeded", 2, 0),
+        ):
+            status(server).pop("triedAt", None)  # makes the next attempt due
+            assert await reconciler.round() == 1
+            end_attempt(server, phase, json.dumps(TAKEN))
+            await reconciler.round()
+            await reconciler.round()
+            assert status(server)["taken"] == taken
+            assert status(server)["failures"] == failures
+            assert condition_of(server, "Stalled")["status"] == str(failures >= 3)
+
+
+@pytest.mark.parametrize(
+    ("cluster_status", "schedule", "next_round_s"),
+    [
+        ({"genesisHash": None}, None, 5),
+        ({"conditions": [{"reason": "HistoryWentBack"}]}, RARELY, 5),
+        ({"conditions": [{"reason": "HistoryWentBack"}]}, None, 1),
+        ({}, "never", 30),
+        ({}, ["not a text"], 30),
+    ],
+)
+async def test_how_soon_a_backup_is_looked_at_again(
+    cluster_status: dict[str, Any], schedule: object, next_round_s: int
+) -> None:
+    async with serving() as (server, api):
+        put_cluster(server)
+        server.objects["dwcpclusters", "shop", "demo"]["status"] |= cluster_status
+        server.put("dwcpbackups", backup(schedule=schedule))
+        assert await new_reconciler(api).round() == next_round_s
+        assert bool(server.names("pods")) == (next_round_s == 1)
+
+
+async def test_a_late_pod_is_explained_by_its_false_conditions() -> None:
+    async with serving() as (server, api):
+        put_cluster(server)
+        server.put("dwcpbackups", backup())
+        await new_reconciler(api).round()
+        (name,) = server.names("pods")
+        pod = server.objects["pods", "shop", name]
+        pod["metadata"]["creationTimestamp"] = now(-86_400)
+        conditions = [{"status": "True", "message": "fine"}, {"status": "False", "message": "full"}]
+        pod["status"] = {"conditions": conditions}
+        await new_reconciler(api).round()
+        assert condition_of(server, "Complete")["message"].endswith(" s: full")

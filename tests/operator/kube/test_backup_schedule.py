@@ -22,6 +22,10 @@ from dwcp_operator.kube.backup_schedule import Schedule, ScheduleError, due_in_s
         ("@hourly", 2, 0, 36_100, 36_100, 3500),  # and one makes up for them
         ("@hourly", 1, 0, 86_400, 0, 0),  # the clock was a day ahead at the last backup
         ("@hourly", 1, 0, 1, 0, 3600),
+        ("@hourly", 1, 0, 130, 100, 3500),  # clocks may differ by 30 s
+        ("@hourly", 1, 0, 131, 100, 0),
+        (None, 0, 0, 0, 5, 0),
+        (None, 0, 3, 100, 104, 36),
         (None, 1, 0, 86_400, 0, None),
         ("* * * * *", 3, 9, 0, 0, 60),  # never later than the next scheduled backup
     ],
@@ -70,3 +74,7 @@ def test_a_wrong_schedule_is_refused_with_an_example(text: str) -> None:
 def test_a_wrong_time_zone_is_refused_with_an_example(zone: str) -> None:
     with pytest.raises(ScheduleError, match="Europe/Berlin"):
         Schedule("@daily", zone)
+
+
+def test_the_runs_of_a_day_are_counted() -> None:
+    assert Schedule("*/20 9-13 * * mon", "UTC").runs_per_day == 15

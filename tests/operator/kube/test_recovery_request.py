@@ -27,6 +27,7 @@ from support.kube.simulated.world import World
 from support.kube.subjects import UID, subject
 
 TAG = UID[:8]
+SITE = {"name": "paris", "address": "paris.example:7000"}
 MEMBERS = {f"demo-{number}" for number in range(4)}
 
 
@@ -97,6 +98,19 @@ def add_backup(world: World, name: str, **spec: str) -> None:
         "status": {"last": {"file": "new.dwcpbackup"}},
     }
     world.kube.put("dwcpbackups", backup)
+
+
+def add_policy(world: World, **fields: object) -> Object:
+    """Agree with three other sites. Returns this site's line in the policy."""
+    run_until(world, lambda: "line" in world.status.get("policy", {}))
+    (line,) = yaml.safe_load(world.status["policy"]["line"])
+    others = [
+        {"name": f"s{number}", "address": f"s{number}:7000", "key": str(number) * 64}
+        for number in (1, 2, 3)
+    ]
+    prefixes = [{"prefix": "a/", "quota": "1Mi"}]
+    assert world.edit(policy={"sites": [line, *others], "prefixes": prefixes, **fields})
+    return line
 
 
 def check_recovered(world: World, before: Object, client_key: bytes) -> None:
@@ -444,15 +458,8 @@ def test_a_volume_that_cannot_be_read_is_never_skipped(world: World) -> None:
 
 @pytest.mark.thorough
 def test_a_site_recovers_with_its_own_key_and_consents_to_the_policy() -> None:
-    with closing(World(site={"name": "paris", "address": "paris.example:7000"})) as world:
-        run_until(world, lambda: "line" in world.status.get("policy", {}))
-        (line,) = yaml.safe_load(world.status["policy"]["line"])
-        others = [
-            {"name": f"s{number}", "address": f"s{number}:7000", "key": str(number) * 64}
-            for number in (1, 2, 3)
-        ]
-        prefixes = [{"prefix": "a/", "quota": "1Mi"}]
-        assert world.edit(policy={"version": 5, "sites": [line, *others], "prefixes": prefixes})
+    with closing(World(site=SITE)) as world:
+        line = add_policy(world, version=5)
         add_backup(world, "shared")
         assert "several DWCPBackups" in ask(world, ",backup=shared/a,backup=other/b", "Refused")
 
@@ -476,3 +483,38 @@ def test_a_site_recovers_with_its_own_key_and_consents_to_the_policy() -> None:
         }
         world.run(3)
         assert world.status["policy"]["key"] == line["key"]
+
+
+@pytest.mark.thorough
+def test_a_recovery_follows_the_newest_record(world: World) -> None:
+    for member in ("demo-0", "demo-1"):
+        world.replace(member)
+        world.converge()
+    hibernate(world)
+    add_backup(world, "nightly")
+    assert "the volumes of demo-4, demo-5, demo-2, demo-3:" in ask(world, ",backup=nightly")
+    pod = str(world.kube.all("pods")["demo-restore"]["spec"])
+    assert re.findall(r"backup#(demo-\d)", pod) == ["demo-2", "demo-3", "demo-4", "demo-5"]
+    assert f"demo-{TAG}-genesis" in pod
+
+
+@pytest.mark.thorough
+def test_a_site_shares_its_data_and_repeats_no_revision_of_an_earlier_recovery(
+    world: World,
+) -> None:
+    lose_two_volumes(world)
+    ask(world)
+    accept(world)
+    wait_ready(world)
+    hibernate(world)
+    add_backup(world, "shared")
+    assert world.edit(site=SITE)
+    add_policy(world, version=1, founder="paris")
+
+    assert "leave out --genesis" in ask(world, f",genesis={'0' * 64}", "Refused")
+    assert ask(world, phase="Shared").startswith("From the volumes of demo-0, ")
+    ask(world, ",backup=shared")
+    accept(world)
+    run_until(world, lambda: "site" in world.status["recoveredFrom"])
+    revision_min = world.status["recoveredFrom"]["site"]["revisionMin"]
+    assert revision_min == world.members.origin.revision + STEP_MIN
