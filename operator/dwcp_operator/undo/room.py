@@ -104,7 +104,7 @@ async def require_room(client: Client, plan: Plan, warn: Warn) -> bool:
                     lasting.append(shortage)
         if len(shortages) <= liars_max:
             return is_tight
-        room_bytes = _proven_room_bytes([room for _, room in reports], liars_max)
+        room_bytes = proven_room_bytes([room for _, room in reports], liars_max)
         if most_bytes is None or room_bytes > most_bytes:
             most_bytes = room_bytes
             deadline.advance(time.monotonic())
@@ -120,7 +120,7 @@ async def require_room(client: Client, plan: Plan, warn: Warn) -> bool:
     raise UndoError(f"nothing was changed, because {max(shortages, key=shortages.count)}")
 
 
-def _proven_room_bytes(rooms: list[RoomView], liars_max: int) -> int:
+def proven_room_bytes(rooms: list[RoomView], liars_max: int) -> int:
     """The room that at least one honest member has. It grows while the store frees space."""
     sizes = [(room.store_bytes or 0) + sum(room.prefix_bytes) for room in rooms]
     return sorted(sizes, reverse=True)[liars_max]

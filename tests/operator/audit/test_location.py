@@ -9,7 +9,7 @@ import pytest
 
 from dwcp.trusted_history import RefutedError
 from dwcp.wire.audit import Part, PartTree, Span, part_hash
-from dwcp_operator.audit.location import ArchiveError, Location, part_name
+from dwcp_operator.audit.location import ID_FILE, ArchiveError, Location, part_name
 
 SPAN = Span(1, 1, 1, 1)
 
@@ -54,4 +54,20 @@ def test_each_fault_of_a_part_is_named(tmp_path: Path) -> None:
 
 def test_reading_creates_no_archive(tmp_path: Path) -> None:
     with pytest.raises(ArchiveError, match="has no audit archive"):
+        Location(str(tmp_path), None).archive_id()
+
+
+@pytest.mark.parametrize("text", ["Another file, too", "Some other file"])
+def test_a_foreign_id_file_is_not_used(tmp_path: Path, text: str) -> None:
+    (tmp_path / ID_FILE).write_text(text)
+    with pytest.raises(ArchiveError, match="is damaged"):
+        Location(str(tmp_path), None).archive_id(create=True)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(("extra_bytes", "problem"), [(0, "is damaged"), (1, "is too large")])
+def test_a_file_is_read_only_up_to_a_limit(tmp_path: Path, extra_bytes: int, problem: str) -> None:
+    with (tmp_path / ID_FILE).open("wb") as file:
+        file.truncate(64 * 2**20 + extra_bytes)
+    with pytest.raises(ArchiveError, match=problem):
         Location(str(tmp_path), None).archive_id()

@@ -91,3 +91,12 @@ def test_the_configuration_of_a_restored_cluster_follows_the_old_rows(
     operations = [row["operation"] for row in report.rows(history)]
     assert operations.index("settings") == old_rows
     assert len(report.summary(history)["warnings"]) == len(restores)
+
+
+def test_several_switches_without_entries_come_before_the_next_write(tmp_path: Path) -> None:
+    ledger = ArchivingLedger()
+    for prefix in "ab":
+        ledger.switch(encoded_settings=Settings(append_only=(prefix,)).encoded(), has_entry=False)
+    ledger.write(PutRequest(b"key"))
+    rows = report.rows(history_of(ledger, tmp_path))
+    assert [row["operation"] for row in rows] == ["settings", "settings", "put"]

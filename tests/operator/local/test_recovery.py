@@ -8,6 +8,7 @@ import os
 import shutil
 from contextlib import suppress
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -21,8 +22,14 @@ from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.replay import Verified
 from dwcp_operator.backups.sources import Sources
 from dwcp_operator.local import recovery, switch
-from dwcp_operator.local.errors import RefusedChangeError
-from dwcp_operator.local.layout import Layout, open_layout, read_cluster, store_cluster
+from dwcp_operator.local.errors import AlreadyRunningError, RefusedChangeError
+from dwcp_operator.local.layout import (
+    Layout,
+    SupervisorLock,
+    open_layout,
+    read_cluster,
+    store_cluster,
+)
 from dwcp_operator.local.restore import check_backup, is_prepared
 from dwcp_operator.plan.history import HISTORY_FILE, VerifiedHistory
 from dwcp_operator.resource.access import rotation_annotation
@@ -99,6 +106,7 @@ def test_the_old_cluster_is_moved_aside_with_its_revoked_keys(layout: Layout) ->
         assert (former / name).exists()
         assert not (layout.root / name).exists()
     assert former.stat().st_mode & 0o777 == 0o700
+    assert (former / "clients").stat().st_mode & 0o777 == 0o700
     assert not layout.recovery.exists()
     assert layout.admin_key.read_bytes() == next_admin_key
     assert read_cluster(layout.root).cluster_id != old_file.cluster_id
@@ -148,6 +156,8 @@ def test_only_the_checked_backup_needs_no_second_check(layout: Layout) -> None:
         assert not is_prepared(spec, layout.backup, layout.origin)
 
     layout.origin.write_bytes(msgspec.msgpack.encode(origin))
+    shutil.copystat(layout.origin, layout.backup)
+    assert is_prepared(spec, layout.backup, layout.origin)
     later_s = layout.origin.stat().st_mtime + 1
     os.utime(layout.backup, (later_s, later_s))
     assert not is_prepared(spec, layout.backup, layout.origin)
@@ -323,3 +333,25 @@ def test_the_next_run_finishes_a_committed_switch(layout: Layout, verified: Veri
     new = read_cluster(layout.root)
     assert new.members[0] == kept
     assert len(new.taken_ports) == 2 * len(MEMBERS)
+
+
+def test_a_recovery_waits_for_the_supervisors_lock_and_then_holds_it(layout: Layout) -> None:
+    ending_supervisor = SupervisorLock.take(layout)
+    with pytest.MonkeyPatch.context() as patch:
+        clock = SimpleNamespace(monotonic=lambda: 1.0, sleep=lambda _: ending_supervisor.release())
+        patch.setattr(recovery, "time", clock)
+        with recovery.stopped(layout), pytest.raises(AlreadyRunningError):
+            SupervisorLock.take(layout)
+
+
+def test_the_wait_for_the_lock_ends_after_thirty_seconds(
+    layout: Layout, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    times_s = [100, 130, 130.5]
+    clock = SimpleNamespace(monotonic=lambda: times_s.pop(0), sleep=lambda _: None)
+    monkeypatch.setattr(recovery, "time", clock)
+    lock = SupervisorLock.take(layout)
+    with pytest.raises(AlreadyRunningError), recovery.stopped(layout):
+        pass
+    lock.release()
+    assert not times_s

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from dwcp import Client
+from dwcp import Client, Put
 from dwcp.wire.constants import MAX_ENVELOPE_BYTES, MAX_KEY_BYTES
 from dwcp.wire.operations import AlarmRequest, KeyChange
 from dwcp.wire.rights import ClientRights
@@ -192,3 +192,21 @@ async def test_a_concurrent_write_of_the_wanted_value_is_no_conflict(
     await undo.write(client)
     assert states(plan) == {"created": "same", "equal": "same", "different": "changed"}
     assert undo.written is None
+
+
+async def test_keys_beyond_the_first_batch_are_written_and_counted(
+    plan: Plan, client: Client
+) -> None:
+    keys = [b"%03d" % number for number in range(300)]
+    await client.execute(*(Put(key, "wrong") for key in keys[:150]))
+    await client.execute(*(Put(key, "wrong") for key in keys[150:]))
+    mistakes = await client.range("0", "9")
+    await save(
+        plan, client, *(KeyChange(kv.key, b"old", 0, kv.mod_revision) for kv in mistakes.kvs)
+    )
+    undo = await compare(plan, client)
+    reports = []
+    await undo.write(client, reports.append)
+    assert plan.count(State.UNDONE) == len(keys)
+    assert reports[-1].done_bytes == reports[-1].total_bytes == 6 * len(keys)
+    assert undo.unanswered_keys == 0

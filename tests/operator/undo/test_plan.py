@@ -103,3 +103,10 @@ def test_plans_are_in_a_private_folder_of_the_user(
         monkeypatch.setenv("XDG_STATE_HOME", str(plan.path))
         with pytest.raises(UndoError, match="Set XDG_STATE_HOME"), open_plan("a"):
             pass
+
+
+def test_saving_reports_its_bytes(plan: Plan) -> None:
+    reports = []
+    plan.on_progress = reports.append
+    plan.add([OLD, KeyChange(b"created")])
+    assert [report.done_bytes for report in reports] == [4, 11]

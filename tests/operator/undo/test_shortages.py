@@ -12,7 +12,7 @@ from dwcp.wire.records import Settings
 from dwcp.wire.status import RoomView
 from dwcp_operator.undo.errors import UndoError
 from dwcp_operator.undo.plan import Plan, Row, State
-from dwcp_operator.undo.room import Demand, require_room, shortages_of
+from dwcp_operator.undo.room import Demand, proven_room_bytes, require_room, shortages_of
 from support.client.in_process import connected_cluster
 from support.client.members import Members
 from support.replica.site_keys import clients_of, sites_genesis
@@ -108,3 +108,11 @@ async def test_deletions_count_as_room(plan: Plan, tmp_path: Path, members: int)
         assert await must_delete_first(deletion, large_put)
         with pytest.raises(UndoError, match="nothing was changed, because the store lacks"):
             await must_delete_first(large_put)
+
+
+def test_a_liar_cannot_prolong_the_wait_by_claiming_more_room() -> None:
+    sizes_bytes = (10, 10**9, 30, 20)
+    of_store = [RoomView(store_bytes=size) for size in sizes_bytes]
+    of_sites = [RoomView(prefix_bytes=(size, 5)) for size in sizes_bytes]
+    assert proven_room_bytes(of_store, liars_max=1) == 30
+    assert proven_room_bytes(of_sites, liars_max=1) == 35
