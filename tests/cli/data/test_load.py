@@ -221,7 +221,7 @@ def test_a_report_that_cannot_be_printed_is_no_refusal(shared: Local, client: Sy
     with Path("/dev/full").open("w") as full_disk:
         result = run(stdout=full_disk)
     assert result.returncode not in (0, 1)
-    assert "may be loaded" in result.stderr
+    assert "may be written" in result.stderr
 
 
 @pytest.mark.slow
