@@ -13,6 +13,7 @@ The result is a lower bound, because CI runs more tests. See CONTRIBUTING.md.
 from __future__ import annotations
 
 import ast
+import difflib
 import multiprocessing
 import os
 import random
@@ -93,9 +94,9 @@ class Mutant:
     source: str
 
     def __str__(self) -> str:
-        before = self.path.read_text().splitlines()[self.line - 1]
-        after = self.source.splitlines()[self.line - 1]
-        return f"{self.path}:{self.line}\n    - {before.strip()}\n    + {after.strip()}"
+        lines = difflib.ndiff(self.path.read_text().splitlines(), self.source.splitlines())
+        changed = [line for line in lines if line.startswith(("-", "+"))]
+        return "\n    ".join((f"{self.path}:{self.line}", *changed))
 
     @contextmanager
     def applied(self) -> Iterator[None]:
