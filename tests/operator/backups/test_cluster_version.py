@@ -30,3 +30,12 @@ def test_the_record_is_found_in_any_part_of_the_backup(tmp_path: Path) -> None:
     for unknown in (bytes(32), b"\xff" * 32):
         with pytest.raises(BackupDamagedError, match="lacks the record of epoch 7"):
             cluster_version_of(file, replace(ORIGIN, record=unknown))
+
+
+def test_the_backup_is_not_read_again_in_every_round(tmp_path: Path) -> None:
+    ledger = Ledger()
+    file = save(tmp_path / "full", ledger.log())
+    origin = replace(ORIGIN, record=ledger.hash)
+    version = cluster_version_of(file, origin)
+    file.unlink()
+    assert cluster_version_of(file, origin) == version

@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
+from pathlib import Path
+
 import pytest
 
+from dwcp.trusted_history import TrustedHistory
 from dwcp.wire.chain import EntryHeader
+from dwcp.wire.operations import PutRequest
+from dwcp_operator.backups.errors import BackupError
+from dwcp_operator.backups.sources import Sources
 from dwcp_operator.backups.time_cut import TimeCut
 from dwcp_runtime.wire.log import Batch, Entry
+from support.backups.ledger import Ledger, save
 
 DAY = 86_400
 
@@ -45,3 +53,13 @@ def test_a_restore_ends_at_the_point(
     assert len(restored) == count
     left_out = [*after, *cut.take_undecided(), *(entry for entry, _ in rest)]
     assert restored + left_out == [entry for entry, _ in entries], "the chain stays whole"
+
+
+def test_the_end_of_a_chain_is_named_to_the_millisecond(tmp_path: Path) -> None:
+    ledger = Ledger()
+    ledger.clock_error_ms = 250
+    ledger.write(PutRequest(b"key"))
+    file = save(tmp_path / "demo-20260101T000000Z", ledger.log())
+    sources = Sources(TrustedHistory(ledger.hash), print, at=datetime(2026, 1, 2, tzinfo=UTC))
+    with pytest.raises(BackupError, match=r"ends at 2026-01-01T00:00:03\.250Z"):
+        sources.assemble([str(file)], tmp_path / "restored")

@@ -826,3 +826,15 @@ async def test_a_late_pod_is_explained_by_its_false_conditions() -> None:
         pod["status"] = {"conditions": conditions}
         await new_reconciler(api).round()
         assert condition_of(server, "Complete")["message"].endswith(" s: full")
+
+
+async def test_a_permit_is_not_renewed_in_every_round() -> None:
+    async with serving() as (server, api):
+        put_cluster(server)
+        server.put("dwcpbackups", backup())
+        reconciler = new_reconciler(api)
+        for _ in range(4):
+            await reconciler.round()
+        assert (
+            sum(write.startswith("PATCH") and "/secrets/" in write for write in server.writes) == 1
+        )

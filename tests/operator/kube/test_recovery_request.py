@@ -219,7 +219,7 @@ def test_a_request_that_cannot_succeed_stops_no_member(world: World) -> None:
         ",backup=own/a,backup=own/b": "only for sites",
         ",backup=nowhere": "gone does not exist",
         ",backup=own/../etc/dwcp-key": "the backup's file",
-        ",claim=other": "invalid option",
+        ",claim=other,typo": "invalid option 'claim=other'",
         ",without=demo-9": "not a member",
         ",without=demo-0,without=demo-1": "no member's volume is left",
     }.items():

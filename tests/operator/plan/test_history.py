@@ -150,3 +150,8 @@ def test_only_the_same_entry_and_record_end_a_finding(other_hash: str) -> None:
     assert operator.sees([operator.report(100, other_hash)] * 4).went_back
     assert operator.sees([operator.report(100, record_hashes={0: other_hash})] * 4).went_back
     assert len(operator.sees([operator.report(100)] * 2).lacking) == 2
+
+
+def test_the_position_advances_to_the_newest_entry_whose_hash_is_known() -> None:
+    operator = Operator()
+    assert operator.sees([operator.report(120, applied_index=130)] * 4).index == 120

@@ -78,3 +78,10 @@ def test_slowness_counts_only_with_liars_and_outside_an_outage(
     core.outage.observe(core.now_ms, quorum_silent_ms, core.timers)
     suspicion.suspect(core, LEADER)
     assert core.suspicion.is_judged_at(core.now_ms) == is_judged
+
+
+def test_a_new_suspicion_is_announced_at_once_and_only_once() -> None:
+    core = follower(4, "Byzantine")
+    for _ in range(2):
+        suspicion.suspect(core, LEADER)
+        assert [sent.message.suspect for sent in core.out.messages] == [LEADER]
