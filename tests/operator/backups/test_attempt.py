@@ -423,3 +423,14 @@ def found_sites(folder: Path, url: str, certificate: bytes) -> EpochRecord:
     signed = SignedGenesis(genesis, bytes(64), signatures)
     (folder / GENESIS_FILE).write_bytes(msgspec.msgpack.encode(signed))
     return genesis
+
+
+@pytest.mark.thorough
+def test_a_new_epoch_causes_a_test_whether_its_hash_is_higher_or_lower(schedule: Schedule) -> None:
+    start_chain(schedule)
+    directions = set()
+    while len(directions) < 2:
+        old_hash = schedule.ledger.record.hash()
+        schedule.ledger.switch(has_entry=False)
+        directions.add(schedule.ledger.record.hash() > old_hash)
+        assert is_tested(schedule.take(incremental=99))

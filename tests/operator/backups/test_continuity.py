@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from dwcp.trust_sources import verified_chain
 from dwcp.trusted_history import TrustedHistory
 from dwcp.wire.operations import (
     CompactionRequest,
@@ -22,7 +23,7 @@ from dwcp_operator.backups.continuity import (
     find_break,
     remembers,
 )
-from dwcp_operator.backups.replay import Replay
+from dwcp_operator.backups.replay import Replay, Verified
 from dwcp_replica.store.layout import TRAIL, after
 from dwcp_replica.store.store import Store
 from dwcp_replica.store.trail_logs import read_logs
@@ -182,3 +183,18 @@ def test_the_log_and_the_epochs_show_a_branch_without_writes(
     stored = replayed(older)
     download = replayed(newer)
     assert find_break(Fingerprint.of(stored.importer), download.importer) == problem
+
+
+def test_a_longer_log_is_believed_if_a_known_record_names_its_end() -> None:
+    def restored() -> Verified:
+        replay = Replay(TrustedHistory(ledger.hash))
+        replay.take("the backup", map(framed, ledger.log()))
+        return replay.finish()
+
+    ledger = Ledger()
+    shorter = restored()
+    ledger.write(PutRequest(b"key"))
+    longer = restored()
+    ledger.switch(has_entry=False)
+    known = verified_chain(shorter.record, ledger.certified)
+    assert longer.lacking(shorter.origin, known, None) is None

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import shutil
+import sqlite3
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
@@ -110,3 +112,10 @@ def test_saving_reports_its_bytes(plan: Plan) -> None:
     plan.on_progress = reports.append
     plan.add([OLD, KeyChange(b"created")])
     assert [report.done_bytes for report in reports] == [4, 11]
+
+
+def test_a_foreign_database_is_not_taken_for_a_running_undo(plan: Plan) -> None:
+    with closing(sqlite3.connect(plan.path.with_stem("foreign"))) as database:
+        database.execute("CREATE TABLE complete (other)")
+    with pytest.raises(UndoError, match="cannot use"), open_plan("foreign"):
+        pass
