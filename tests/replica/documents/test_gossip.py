@@ -57,9 +57,9 @@ def test_a_round_is_one_short_message_unless_the_documents_differ() -> None:
         False
     )  # a removed member still hands its documents over
     starter.store.receive(typed(0, document("notes"), "never announced"))
-    starter.parts.note(starter.store.document("notes"))
+    starter.partitions.note(starter.store.document("notes"))
     round_bytes(ROUND_MS)
-    assert responder.parts.state("notes") == starter.parts.state("notes")
+    assert responder.partitions.state("notes") == starter.partitions.state("notes")
     assert 0 < round_bytes(2 * ROUND_MS) < 50
 
 
