@@ -84,6 +84,7 @@ def unknown_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[No
     shutil.copy("colour.receipt", "7.receipt")
     Path("certificates").mkdir()
     Path("anchor.json").touch()
+    Path("config.json").touch()
     Path("proofs.json").touch()
     Path("transfer.txt").write_text("\nget a\n")
     before = content_of(folder)
