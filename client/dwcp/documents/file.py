@@ -116,7 +116,12 @@ class DocumentFile:
         return Loaded(store, damaged, frozenset(row[0] for row in hashes))
 
     def dumps(self) -> Iterator[Dump]:
-        """Yield each document's rows, unchecked, for a recovery. Raises DocumentFileError."""
+        """Yield each document's rows, unchecked, for a recovery. Raises DocumentFileError.
+
+        Operations are yielded twice. A damaged index hides intact rows, and a scan of the table
+        ends at the first damaged page, so each way can find rows that the other misses.
+        """
+        yield from self._scan_operations()
         with _as_file_errors(self.path):
             images = dict(self._db.execute("SELECT name, image FROM documents"))
             names = [row[0] for row in self._db.execute("SELECT DISTINCT name FROM operations")]
@@ -125,6 +130,19 @@ class DocumentFile:
                 operations, _ = self._operations(name)
                 if isinstance(name, str) and isinstance(image, bytes | None):
                     yield Dump(name, image, operations, ())
+
+    def _scan_operations(self) -> list[Dump]:
+        found: dict[str, list[Operation]] = {}
+        with suppress(sqlite3.Error):
+            for name, data, crc in self._db.execute("SELECT name, operation, crc FROM operations"):
+                if isinstance(name, str) and isinstance(data, bytes) and zlib.crc32(data) == crc:
+                    found.setdefault(name, []).append(decode_operation(data))
+        return [Dump(name, None, tuple(operations), ()) for name, operations in found.items()]
+
+    def is_consistent(self) -> bool:
+        """True if SQLite finds no damage, also in the indexes. Raises DocumentFileError."""
+        with _as_file_errors(self.path):
+            return self._db.execute("PRAGMA integrity_check(1)").fetchall() == [("ok",)]
 
     def enter(self, genesis: bytes, names: Iterable[str]) -> set[str]:
         """Record that the file now belongs to the cluster `genesis`. Raises DocumentFileError.

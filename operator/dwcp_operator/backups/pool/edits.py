@@ -47,11 +47,11 @@ class EditPool:
             loaded = file.load(rules)
             self._held.append((key, holdings_of(loaded.store)))
             self._readable.append(volume)
-            if not loaded.damaged:
+            if not loaded.damaged and file.is_consistent():
                 return
-        if not rows:
+        if volume not in self._readable or not rows:
             _replace_first_page(path)
-            rows = _rows_in(path)
+            rows += _rows_in(path)
         # Alone, this volume cannot apply the edits that follow a damaged edit. Another volume may
         # fill the gap.
         self._held.append((key, rows))

@@ -64,6 +64,13 @@ def test_volumes_fill_each_others_gaps(cluster: Cluster, intact: bytes) -> None:
     assert recovered_edit_count(cluster, GARBAGE, lacks_second, lacks_third) == 3
 
 
+@pytest.mark.parametrize("entry", [b"notez\x03", b"notes\x02", b"notes\x07"])
+def test_edits_survive_damage_to_the_index(cluster: Cluster, intact: bytes, entry: bytes) -> None:
+    """An entry of the index has the document's name and the row's number."""
+    assert intact.count(b"notes\x03") == 1
+    assert recovered_edit_count(cluster, intact.replace(b"notes\x03", entry)) == 3
+
+
 @pytest.mark.parametrize("text", [b"SQLite format", b"AUTOINCREMENT"])
 def test_edits_survive_damage_to_the_header_or_schema(
     cluster: Cluster, intact: bytes, text: bytes
