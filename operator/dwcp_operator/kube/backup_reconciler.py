@@ -395,9 +395,11 @@ class BackupReconciler:
         """Raise RefusedError unless the Pod's template and volumes are allowed."""
         api = self._writer.api
         source = wanted.spec.from_volume
-        await PodPolicy(api, self._settings.pod, subject).job(wanted.spec)
+        policy = PodPolicy(api, self._settings.pod, subject)
+        await policy.job(wanted.spec)
         if source is None:
             return
+        await policy.member()  # its template selects the Pod's node
         if former := build.former_cluster(subject, wanted.spec):
             await self._admit_former(subject, former, source.member)
             return

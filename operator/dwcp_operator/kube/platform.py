@@ -761,7 +761,9 @@ class KubePlatform:
         subject = self._subject
         await self._writer.ensure(self._current, backup.restore_policy(subject))
         if self._current.find(POD, subject.restore_name) is None:
-            await self._admission(self._current).job(subject.first_backup)
+            policy = self._admission(self._current)
+            await policy.job(subject.first_backup)
+            await policy.member()  # its template selects the readers' nodes
             await recovery.serve(self._writer, self._current, self._settings.pod)
 
     async def drop_backup(self) -> None:

@@ -20,7 +20,7 @@ import shlex
 
 from dwcp_operator.errors import ActionError
 from dwcp_operator.kube.api import CONFIG_MAP, POD
-from dwcp_operator.kube.causes import fault_of, why_not_gone
+from dwcp_operator.kube.causes import cause_of, fault_of, why_not_gone
 from dwcp_operator.kube.genesis_map import records_in
 from dwcp_operator.kube.member_state import (
     container_status,
@@ -132,6 +132,14 @@ async def follow_readers(writer: Writer, snapshot: KubeSnapshot, server_pod: Obj
         await writer.delete(server_pod)
 
 
+async def why_waiting(writer: Writer, subject: Subject) -> str | None:
+    """Say why a reader or the restore Pod has not started, if that is known. Raises ApiError."""
+    for pod in await writer.api.list(POD, subject.namespace, {backup.READER_LABEL: subject.name}):
+        if is_ours(subject, pod) and (cause := await cause_of(writer.api, pod)):
+            return f"waiting for the Pod {pod['metadata']['name']}: {cause.text}"
+    return None
+
+
 async def stop(writer: Writer, subject: Subject) -> None:
     """Delete the readers and the restore Pod. Raises ApiError."""
     for pod in await writer.api.list(POD, subject.namespace, {backup.READER_LABEL: subject.name}):
@@ -155,7 +163,7 @@ def advice(snapshot: KubeSnapshot, pod: Object, claim: str) -> str:
     """Tell the user what to do after a reader or the restore Pod has failed."""
     source = snapshot.subject.source
     if source is not None and not source.preview:
-        return "To leave out a member's volume, recover with --without MEMBER"
+        return "Remove the cause and recover again, or leave out a volume with --without MEMBER"
     name = pod["metadata"]["name"]
     namespace = pod["metadata"]["namespace"]
     return (

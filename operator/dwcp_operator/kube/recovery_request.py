@@ -203,6 +203,7 @@ class RecoveryRound:
         if not source.members and source.backup is None:
             raise RefusedError("no member's volume is left: name a DWCPBackup with --backup")
         policy = PodPolicy.of(self.writer.api, self.pods, self.snapshot)
+        await policy.member()
         if subject.cluster.spec.site is not None:
             if not backups:
                 store = await self._sharing_store()
@@ -211,7 +212,6 @@ class RecoveryRound:
             site = await site_recovery.checked_source(self.writer.api, self.snapshot, backups)
             source = source.model_copy(update={"site": site})
         await policy.job(source.backup)
-        await policy.member()
         if tls_problem := lost_secrets.members_tls_problem(self.snapshot):
             raise RefusedError(tls_problem)
         new = subject.successor()
@@ -340,7 +340,8 @@ class RecoveryRound:
             answer = await progress_of(
                 await self.writer.api.get(POD, new.namespace, new.restore_name)
             )
-            message = "the remaining data is being read and verified"
+            obstacle = await recovery.why_waiting(self.writer, new)
+            message = obstacle or "the remaining data is being read and verified"
             await self._show("Reading", message, progress=None if answer is None else answer.text)
             raise UndecidedError(message)
         if new.shares_in is not None:

@@ -48,6 +48,25 @@ def with_overrides(pod: Mapping[str, Any], overrides: PodOverrides | None) -> di
     return {**pod, "metadata": metadata, "spec": _merged(pod["spec"], overrides.spec or {})}
 
 
+def on_nodes_of(other: PodOverrides | None, template: PodOverrides | None) -> PodOverrides:
+    """Change `template` so that it selects the nodes of `other`, and tolerates their taints.
+
+    Both templates must have passed the checks in kube/admission.py.
+    """
+    template = template or PodOverrides()
+    other_spec = (other or PodOverrides()).spec or {}
+    spec = dict(template.spec or {})
+    spec.pop("nodeSelector", None)
+    spec.pop("affinity", None)
+    if selector := other_spec.get("nodeSelector"):
+        spec["nodeSelector"] = selector
+    if node_affinity := other_spec.get("affinity", {}).get("nodeAffinity"):
+        spec["affinity"] = {"nodeAffinity": node_affinity}
+    if tolerations := other_spec.get("tolerations"):
+        spec["tolerations"] = _merged(spec.get("tolerations"), tolerations)
+    return template.model_copy(update={"spec": spec})
+
+
 def _merged(ours: Any, theirs: Any, field: str = "") -> Any:
     if isinstance(ours, dict):
         changed = {name: _merged(ours.get(name), value, name) for name, value in theirs.items()}

@@ -210,6 +210,34 @@ async def test_the_operators_settings_restrict_images_and_templates() -> None:
         assert "sets annotations" in await refusal(podTemplate=annotated)
 
 
+def scheduling_of(body: Object) -> Object:
+    fields = {"nodeSelector", "affinity", "tolerations"}
+    return {name: value for name, value in body["spec"].items() if name in fields}
+
+
+def on_pool(name: str) -> Object:
+    terms = [{"matchExpressions": [{"key": name, "operator": "Exists"}]}]
+    required = {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}}
+    return {
+        "nodeSelector": {name: "true"},
+        "affinity": {"nodeAffinity": required},
+        "tolerations": [{"key": name, "operator": "Exists"}],
+    }
+
+
+@pytest.mark.parametrize("members", [on_pool("storage"), {}], ids=["pool", "anywhere"])
+def test_jobs_that_read_a_members_volume_run_on_the_members_nodes(members: Object) -> None:
+    jobs = on_pool("batch")
+    owner = subject(gateway={}, podTemplate={"spec": members}, jobPodTemplate={"spec": jobs})
+    _, _, backup_from_volume, restore = all_pods(owner)
+    reader = backup.reader_pod(owner, "claim", SETTINGS)
+
+    expected = members | {"tolerations": jobs["tolerations"] + members.get("tolerations", [])}
+    assert scheduling_of(reader) == expected
+    assert scheduling_of(backup_from_volume) == expected
+    assert scheduling_of(restore) == jobs
+
+
 def test_an_empty_restriction_allows_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DWCP_ALLOWED_IMAGES", "")
     settings = from_environment().settings.pod

@@ -440,6 +440,18 @@ def test_the_status_shows_stopped_members_and_a_pause_holds_the_consent_back(wor
 
 
 @pytest.mark.thorough
+def test_the_status_says_why_a_reader_has_not_started(world: World) -> None:
+    hibernate(world)
+    world.kube.full_nodes.update(world.kube.names("nodes"))
+    ask(world, phase="Reading")
+    run_until(world, lambda: "no node can run the Pod" in world.status["recovery"]["message"])
+    assert phase_of(world) == "Reading", "a cloud may still add a node"
+
+    world.kube.full_nodes.clear()
+    run_until(world, lambda: phase_of(world) == "WaitingForConsent")
+
+
+@pytest.mark.thorough
 def test_a_volume_that_cannot_be_read_is_never_skipped(world: World) -> None:
     hibernate(world)
     ask(world)

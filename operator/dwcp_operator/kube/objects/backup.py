@@ -45,7 +45,7 @@ from dwcp_operator.kube.objects.secrets import AUTHORITY, EPOCHS, GENESIS
 from dwcp_operator.resource import clouds
 from dwcp_operator.resource.backup_store import BackupStore, BucketSpec
 from dwcp_operator.resource.backups import KIND, BackupSpec, DWCPBackup
-from dwcp_operator.resource.template import with_overrides
+from dwcp_operator.resource.template import on_nodes_of, with_overrides
 from dwcp_runtime.probe_settings import PROGRESS_PORT_VARIABLE, WAIT_S_MAX
 from dwcp_runtime.progress import WORK_S_MAX
 
@@ -153,7 +153,8 @@ def backup_pod(attempt: BackupJob, subject: Subject, settings: PodSettings) -> O
         if source.skip_commands_from is not None:
             options += ["--skip-commands-from", str(source.skip_commands_from)]
         mount(body, claim_volume("member", claim), path, "--volumes", path, *options)
-    return _as_attempt(body, subject, int(WORK_S_MAX))
+    job = _as_job(body, subject, reads_member_volume=source is not None)
+    return _as_attempt(job, int(WORK_S_MAX))
 
 
 def archive_pod(attempt: BackupJob, subject: Subject, settings: PodSettings) -> Object:
@@ -173,27 +174,30 @@ def archive_pod(attempt: BackupJob, subject: Subject, settings: PodSettings) -> 
     # We name the volume "genesis" because that name is reserved: Pod templates cannot refer to it.
     mount(body, secret_volume("genesis", subject.client_secret(spec.audit_client)), _CLIENT)
     _add_store(body, spec, writes=True)
-    return _as_attempt(body, subject, ARCHIVE_S_MAX)
+    return _as_attempt(_as_job(body, subject), ARCHIVE_S_MAX)
 
 
-def _as_attempt(pod: Object, subject: Subject, deadline_s: int) -> Object:
+def _as_attempt(job: Object, deadline_s: int) -> Object:
     """Make the Pod run only once, with a time limit."""
-    pod["spec"] |= {"restartPolicy": "Never", "activeDeadlineSeconds": deadline_s}
-    job = _as_job(pod, subject)
+    job["spec"] |= {"restartPolicy": "Never", "activeDeadlineSeconds": deadline_s}
     # An evicted attempt loses its progress, so ask the node autoscaler Karpenter not to evict the
     # Pod. Kubernetes' Cluster Autoscaler leaves this Pod alone even without an annotation.
     job["metadata"]["annotations"].setdefault("karpenter.sh/do-not-disrupt", "true")
     return job
 
 
-def _as_job(pod: Object, subject: Subject) -> Object:
+def _as_job(pod: Object, subject: Subject, *, reads_member_volume: bool = False) -> Object:
     """Apply the cluster's ServiceAccount and `spec.jobPodTemplate` to the Pod.
 
     A DWCPBackup deliberately has no Pod template of its own. Otherwise, anyone who can create a
     DWCPBackup could add a container that reads a member's private key from the member's volume.
     """
     pod["spec"]["serviceAccountName"] = subject.account
-    return with_overrides(pod, subject.cluster.spec.job_pod_template)
+    template = subject.cluster.spec.job_pod_template
+    if reads_member_volume:
+        # A local or zonal volume may be out of reach of the nodes that run other jobs.
+        template = on_nodes_of(subject.cluster.template.pod_template, template)
+    return with_overrides(pod, template)
 
 
 def server_metadata(subject: Subject, name: str) -> Object:
@@ -212,7 +216,7 @@ def reader_pod(
     body = _server(subject, subject.reader(claim), arguments, restore_keys.MEMBER, settings)
     _add_records(body, records_map)
     mount(body, claim_volume("backup", claim), _VOLUME)
-    return _as_job(body, subject)
+    return _as_job(body, subject, reads_member_volume=True)
 
 
 def restore_pod(
