@@ -245,6 +245,7 @@ def _replace_file(customer: Customer, secret: str, file: str, *command: str) -> 
 
 def recover(customer: Customer, hold_s: float) -> None:
     """Lose three of the six volumes. Each acknowledged write was on four, so all must survive."""
+    _wait_for_archive(customer)  # a recovery drops the other audit rows
     customer.wait_ready()
     old = customer.status()
     members = [member["name"] for member in old["members"][:3]]
