@@ -55,6 +55,15 @@ def test_keys_status_and_logs(admin: User, cluster: Cluster) -> None:
     assert sorted(line.split()[0] for line in lines) == sorted(2 * list(cluster.pods()))
 
 
+def test_keys_are_loaded_from_a_file(admin: User, tmp_path: Path) -> None:
+    file = tmp_path / "keys.json"
+    admin.run("put demo saved/colour blue")
+    file.write_text(admin.run("get demo saved/ --prefix -o json"))
+    admin.run("del demo saved/colour")
+    admin.run(f"load demo '{file}'")
+    assert admin.run("get demo saved/colour") == "saved/colour\nblue\n"
+
+
 def test_a_refusal_names_the_missing_right(
     cluster: Cluster, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
