@@ -183,7 +183,7 @@ class Run:
 
 
 def run_pytest(run: Run, arguments: Sequence[str], measured: Sequence[Path] = ()) -> Run:
-    """Run pytest in a forked process, which imports our packages anew."""
+    """Run pytest in a forked process, which imports our packages again."""
     receiver, sender = multiprocessing.Pipe(duplex=False)
 
     def in_child() -> None:

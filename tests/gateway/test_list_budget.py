@@ -1,4 +1,4 @@
-"""Lists cannot fill the gateway's memory, and a refused caller is told to list in pages."""
+"""Lists cannot fill the gateway's memory, and the refusal advises listing in pages."""
 
 from __future__ import annotations
 

@@ -46,7 +46,7 @@ def test_evidence_needs_more_than_f_witnesses(witnesses: int) -> None:
     shown = {"evidence": (EvidenceSeen("demo-6", FORGED_ANSWER, 2, 9),)}
     agreed = agreed_on(*[shown] * witnesses, *[{}] * (7 - witnesses))
     assert agreed.has_proven_lie == (witnesses > 2)
-    (sentence,) = (*agreed.faulty.values(), *agreed.claimed)
+    (sentence,) = list(agreed.faulty.values()) + list(agreed.claimed)
     assert "(index 9)" in sentence
 
 

@@ -68,7 +68,7 @@ class PeerLinks:
         if self.host.up and len(self.host.core.peers) != len(self.peer_numbers):
             self.renumber_peers()
 
-    # --- what the engine is told about the links -------------------------------------------------
+    # --- what the engine learns about the links --------------------------------------------------
 
     def connected(self) -> frozenset[int]:
         """The peers with an open connection. A crash closes it, a hang or a partition does not."""
