@@ -71,6 +71,8 @@ class Host:
         self.folder = folder
         self.layout = Layout(folder / "data")
         self.local = Local(self.layout.root)
+        self._stdout = sys.stdout
+        """Commands in this process replace `sys.stdout`, while the schedule's thread prints."""
         self.backups = folder / "backups"
         self.backups.mkdir(parents=True)
         self.between_backups = threading.RLock()
@@ -91,7 +93,8 @@ class Host:
             timeout=2 * PATIENCE_S,
             check=False,
         )
-        print(f"$ dwcp {shlex.join(words)}\n{result.stdout}[exit {result.returncode}]", flush=True)
+        transcript = f"$ dwcp {shlex.join(words)}\n{result.stdout}[exit {result.returncode}]"
+        print(transcript, file=self._stdout, flush=True)
         assert not re.search("(?m)^Traceback", result.stdout), "a command has crashed"
         return result
 
