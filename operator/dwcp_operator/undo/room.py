@@ -100,7 +100,7 @@ async def require_room(client: Client, plan: Plan, warn: Warn) -> bool:
             found = shortages_of(client.record, client.public_key, demand, room, revision)
             if shortage := next(found, None):
                 shortages.append(shortage)
-                if member_revision >= revision and not room.is_freeing:
+                if not may_grow(room, member_revision, revision):
                     lasting.append(shortage)
         if len(shortages) <= liars_max:
             return is_tight
@@ -118,6 +118,11 @@ async def require_room(client: Client, plan: Plan, warn: Warn) -> bool:
         else:
             await asyncio.sleep(POLL_S)
     raise UndoError(f"nothing was changed, because {max(shortages, key=shortages.count)}")
+
+
+def may_grow(room: RoomView, member_revision: int, revision: int) -> bool:
+    """Whether waiting can help: the member is freeing space, or has not yet reached `revision`."""
+    return member_revision < revision or room.is_freeing
 
 
 def proven_room_bytes(rooms: list[RoomView], liars_max: int) -> int:

@@ -409,6 +409,15 @@ def test_a_site_asks_the_others_first_and_gets_data_only_from_its_own_member(
     assert {site for site, path in earlier if path == "status"} == set(NAMES)
 
 
+def test_a_site_keeps_the_marks_of_its_only_member(tmp_path: Path) -> None:
+    _, certificate = server_tls(0)
+    found_sites(tmp_path, "https://127.0.0.1:1/", certificate)
+    catalog = Schedule(tmp_path).catalog
+    backup = attempt.Attempt(tmp_path, None, catalog, tmp_path, "", print, print)
+    marks = (mark(b"result"),)
+    assert backup._confirmed(marks, others=[], after=0) == marks  # noqa: SLF001
+
+
 def found_sites(folder: Path, url: str, certificate: bytes) -> EpochRecord:
     """Write the genesis of four sites. Each member's URL ends with the name of its site."""
     policy = policy_of(NAMES)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -11,9 +12,9 @@ from dwcp import Client, Put
 from dwcp.wire.constants import MAX_ENVELOPE_BYTES, MAX_KEY_BYTES
 from dwcp.wire.operations import AlarmRequest, KeyChange
 from dwcp.wire.rights import ClientRights
-from dwcp_operator.undo.apply import Undo
+from dwcp_operator.undo.apply import Undo, _in_parallel
 from dwcp_operator.undo.errors import UndoError
-from dwcp_operator.undo.plan import Plan, State
+from dwcp_operator.undo.plan import Plan, Row, State
 from dwcp_operator.undo.sources import Revisions
 from support.client.in_process import connected_cluster
 
@@ -210,3 +211,17 @@ async def test_keys_beyond_the_first_batch_are_written_and_counted(
     assert plan.count(State.UNDONE) == len(keys)
     assert reports[-1].done_bytes == reports[-1].total_bytes == 6 * len(keys)
     assert undo.unanswered_keys == 0
+
+
+async def test_the_first_of_several_failures_is_reported() -> None:
+    """Later failures may only be its consequences."""
+    both_running = asyncio.Barrier(2)
+    errors = iter([UndoError("the cause"), UndoError("a consequence")])
+
+    async def fail(_batch: list[Row]) -> None:
+        await both_running.wait()
+        raise next(errors)
+
+    row = Row(b"key", None, 0, 0, seen_revision=1, state=State.DELETE, reason="")
+    with pytest.raises(UndoError, match="the cause"):
+        await _in_parallel(iter([[row], [row]]), fail)

@@ -12,7 +12,7 @@ from dwcp.wire.records import Settings
 from dwcp.wire.status import RoomView
 from dwcp_operator.undo.errors import UndoError
 from dwcp_operator.undo.plan import Plan, Row, State
-from dwcp_operator.undo.room import Demand, proven_room_bytes, require_room, shortages_of
+from dwcp_operator.undo.room import Demand, may_grow, proven_room_bytes, require_room, shortages_of
 from support.client.in_process import connected_cluster
 from support.client.members import Members
 from support.replica.site_keys import clients_of, sites_genesis
@@ -108,6 +108,13 @@ async def test_deletions_count_as_room(plan: Plan, tmp_path: Path, members: int)
         assert await must_delete_first(deletion, large_put)
         with pytest.raises(UndoError, match="nothing was changed, because the store lacks"):
             await must_delete_first(large_put)
+
+
+def test_an_undo_waits_only_for_members_that_lag_or_free_space() -> None:
+    assert may_grow(RoomView(), member_revision=6, revision=7)
+    assert not may_grow(RoomView(), member_revision=7, revision=7)
+    assert not may_grow(RoomView(), member_revision=8, revision=7)
+    assert may_grow(RoomView(is_freeing=True), member_revision=8, revision=7)
 
 
 def test_a_liar_cannot_prolong_the_wait_by_claiming_more_room() -> None:
