@@ -323,7 +323,10 @@ class BadDay:
 
         def is_settled() -> bool:
             self._holder.client.put("padding", "")
-            history = json.loads((self._layout.root / HISTORY_FILE).read_bytes())
+            history_file = self._layout.root / HISTORY_FILE
+            if not history_file.exists():
+                return False
+            history = json.loads(history_file.read_bytes())
             reports = asyncio.run(fetch_reports(load_chain(self._layout.root, print)))
             count = sum(report.final_index > index for report in reports.values())
             return bool(count == self._member_count and history["index"] > index)
