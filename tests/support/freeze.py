@@ -21,7 +21,10 @@ from support.logs import images, log
 from support.logs.scenarios import SCENARIOS, random_log
 from tools.commands import ROOT
 
-FROZEN: Final[dict[int, str]] = {1: "20f3ee3d36c59a3f137807315e36c4ac81328716"}
+FROZEN: Final[dict[int, str]] = {
+    1: "20f3ee3d36c59a3f137807315e36c4ac81328716",
+    2: "04ca5c49302dae4c1eb3126d797b64e39535a400",
+}
 """The frozen cluster versions, each with the commit that last recorded it for a release."""
 
 
