@@ -149,7 +149,7 @@ def test_an_archive_continues_after_a_restore(cluster: Local, tmp_path: Path) ->
         assert "Proven: " in output
         assert "Unproven" not in output
         assert "exported clients need new files" in output
-        assert "from before the restore" in new.refused("backup verify", str(file))
+        assert "Proven: " in new.here("backup verify", str(file))
         new.here("put", "c/after", "")
         assert create(new, folder)["addedRows"] >= 1
         assert "time" in create(new, folder)
