@@ -29,8 +29,7 @@ from dwcp_cli.cluster.audit import (
     find_voucher,
     print_coverage,
 )
-from dwcp_cli.cluster.backup import KEY_FILE
-from dwcp_cli.common.options import Duration
+from dwcp_cli.common.options import KEY_FILE, Duration
 from dwcp_cli.common.output import row_text, show, table, warn
 from dwcp_cli.common.progress import progress
 from dwcp_cli.common.trust import conclude

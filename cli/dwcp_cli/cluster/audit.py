@@ -30,9 +30,8 @@ from dwcp.errors import BadCluster
 from dwcp.trust_sources import load_history, verified_chain
 from dwcp.trusted_history import RefutedError
 from dwcp.wire.audit import TrailPage
-from dwcp_cli.cluster.backup import KEY_FILE
 from dwcp_cli.common.exit_codes import EXIT_NO_CLUSTER, EXIT_REFUSED, exit_on, exit_on_os_errors
-from dwcp_cli.common.options import SOURCE, Duration, stacked, timeout_option
+from dwcp_cli.common.options import KEY_FILE, SOURCE, Duration, stacked, timeout_option
 from dwcp_cli.common.output import RESULT, cell_text, output_format, serialize, show, warn
 from dwcp_cli.common.progress import progress
 from dwcp_cli.common.trust import (

@@ -31,7 +31,7 @@ import click
 
 from dwcp.errors import BadCluster
 from dwcp.trust_sources import load_history
-from dwcp_cli.cluster.lifecycle import up
+from dwcp_cli.cluster.lifecycle import OLD_EXPORTS_WARNING, print_new_genesis, up
 from dwcp_cli.common.exit_codes import (
     EXIT_BAD_INPUT,
     EXIT_NO_ANSWER,
@@ -44,6 +44,7 @@ from dwcp_cli.common.exit_codes import (
 )
 from dwcp_cli.common.options import (
     EXISTING_FILE,
+    KEY_FILE,
     NEW_DIR,
     SKIP_COMMANDS,
     Duration,
@@ -98,11 +99,6 @@ _data = data_option(help="The local cluster's directory, or a client's mounted S
 
 
 _sources = click.argument("names", metavar="SOURCE...", nargs=-1, required=True)
-OLD_EXPORTS_WARNING: Final = (
-    "exported clients need new files, because the files that you exported work only with the old "
-    "cluster. Once the new cluster runs, export the clients again with `dwcp admin client export`"
-)
-KEY_FILE: Final = click.option("--key-file", type=_FILE, help="The encryption key, from `keygen`.")
 TIME: Final = click.DateTime(["%Y-%m-%dT%H:%M:%S%z", "%Y-%m-%dT%H:%M:%S.%f%z"])
 _at = click.option(
     "--at",
@@ -526,16 +522,6 @@ def _report_until(deadline_s: float | None, on_progress: OnProgress, progress: P
     if deadline_s is not None and time.monotonic() > deadline_s:
         fail(EXIT_REFUSED, "the backup was not checked in time: raise --timeout, or leave it out")
     on_progress(progress)
-
-
-def print_new_genesis(data_dir: Path) -> None:
-    """Tell the user that the genesis hash that they have kept does not cover future backups."""
-    from dwcp_operator.admin.directory import load_genesis
-
-    with exit_on_admin_errors():
-        genesis = load_genesis(data_dir).record.hash()
-    say(f"The new genesis hash is {genesis.hex()}.")
-    say("Keep it in a safe place: the old hash cannot restore this cluster's backups.")
 
 
 @backup.command(hidden=True)

@@ -28,6 +28,7 @@ from dwcp_cli.common.exit_codes import (
     EXIT_NO_CLUSTER,
     EXIT_REFUSED,
     exit_on,
+    exit_on_admin_errors,
     fail,
 )
 from dwcp_cli.common.interrupt import CHANGE_CONTINUES, if_interrupted, uninterrupted
@@ -42,6 +43,10 @@ if TYPE_CHECKING:
     from dwcp_operator.resource.cluster import ClusterSpec, ClusterStatus, DWCPCluster
 
 DEFAULT_MANIFEST: Final = Path(__file__).with_name("quickstart.yaml")
+OLD_EXPORTS_WARNING: Final = (
+    "exported clients need new files, because the files that you exported work only with the old "
+    "cluster. Once the new cluster runs, export the clients again with `dwcp admin client export`"
+)
 
 
 def _port_or_off(text: str) -> int | None:
@@ -476,6 +481,16 @@ def print_up(layout: Layout, status: ClusterStatus) -> None:
         say(f"Available. See the sites with: dwcp status {data}")
     elif is_available(status):
         say(f"Available. Try: dwcp put {data} colour blue; dwcp get {data} colour")
+
+
+def print_new_genesis(data_dir: Path) -> None:
+    """Tell the user that the genesis hash that they have kept does not cover future backups."""
+    from dwcp_operator.admin.directory import load_genesis
+
+    with exit_on_admin_errors():
+        genesis = load_genesis(data_dir).record.hash()
+    say(f"The new genesis hash is {genesis.hex()}.")
+    say("Keep it in a safe place: the old hash cannot restore this cluster's backups.")
 
 
 def _print_warnings(status: ClusterStatus) -> None:

@@ -18,8 +18,13 @@ from typing import TYPE_CHECKING
 import click
 
 from dwcp.errors import BadCluster
-from dwcp_cli.cluster.backup import KEY_FILE, OLD_EXPORTS_WARNING, print_new_genesis
-from dwcp_cli.cluster.lifecycle import await_gateway, print_up, read_manifest
+from dwcp_cli.cluster.lifecycle import (
+    OLD_EXPORTS_WARNING,
+    await_gateway,
+    print_new_genesis,
+    print_up,
+    read_manifest,
+)
 from dwcp_cli.common.exit_codes import (
     EXIT_BAD_INPUT,
     EXIT_NO_ANSWER,
@@ -30,7 +35,7 @@ from dwcp_cli.common.exit_codes import (
     fail,
 )
 from dwcp_cli.common.interrupt import if_interrupted, interrupted_after
-from dwcp_cli.common.options import Duration, data_option, timeout_option
+from dwcp_cli.common.options import KEY_FILE, Duration, data_option, timeout_option
 from dwcp_cli.common.output import RESULT, cell_text, say, show, warn
 from dwcp_cli.common.progress import byte_progress, progress_line
 from dwcp_cli.common.trust import ACCEPT_UNPROVEN, MACHINES, SITE_RECOVERY, exit_on_backup_errors

@@ -52,6 +52,11 @@ SOURCE: Final = _directory("--data", "source")
 The command gets the directory in its argument `source`. `kubectl dwcp` passes a Kubernetes cluster
 in that argument instead.
 """
+KEY_FILE: Final = click.option(
+    "--key-file",
+    type=click.Path(path_type=Path, dir_okay=False),
+    help="The encryption key, from `keygen`.",
+)
 
 
 class Duration(click.ParamType[float]):

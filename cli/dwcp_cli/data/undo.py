@@ -28,9 +28,9 @@ import click
 
 from dwcp.trust_sources import stored_geneses
 from dwcp.wire.records import SignedGenesis
-from dwcp_cli.cluster.backup import KEY_FILE, TIME
+from dwcp_cli.cluster.backup import TIME
 from dwcp_cli.common.exit_codes import EXIT_REFUSED, exit_on, fail
-from dwcp_cli.common.options import SOURCE, timeout_option
+from dwcp_cli.common.options import KEY_FILE, SOURCE, timeout_option
 from dwcp_cli.common.output import RESULT, cell_text, output_format, say, show, warn
 from dwcp_cli.common.progress import byte_progress, progress
 from dwcp_cli.common.trust import (
