@@ -76,7 +76,9 @@ def kubernetes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Kubernetes:
     return Kubernetes(tmp_path / "answers.json")
 
 
-def test_every_command_has_valid_examples() -> None:
+def test_every_command_has_valid_examples(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("config.json").touch()
     context = plugin.make_context("kubectl dwcp", ["status"])
     commands = {}
     for name in COMMANDS:
@@ -84,7 +86,7 @@ def test_every_command_has_valid_examples() -> None:
     assert commands.keys() == EXAMPLES.keys()
     for name, lines in EXAMPLES.items():
         for line in lines:
-            commands[name].make_context(name, line.split())
+            commands[name].make_context(name, line.split()).close()
 
 
 async def test_an_audit_needs_only_an_auditors_secret(
