@@ -62,7 +62,7 @@ def check_full_disk() -> None:
 
     temporary = LmdbRecords.temporary()
     temporary.update({b"big%d" % number: bytes(1000) for number in range(2000)})
-    with pytest.raises(OSError, match="no room for the state in the temporary directory"):
+    with pytest.raises(OSError, match=r"no room for the state in .*, or set TMPDIR"):
         temporary.commit()
     temporary.close()
 
