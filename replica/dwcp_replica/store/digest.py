@@ -201,13 +201,15 @@ class RangeDigest:
         if len(self._unhashed) >= HASH_EVERY:
             self._hash_changes()
         unhashed = self._unhashed
+        # Read first. If a read raises an exception, the caller changes none of the records.
+        old_values = {key: self._get(key) for key in changes if key not in unhashed}
+        for key, old in old_values.items():
+            pending = self._pending[bisect_right(self._lows, key) - 1]
+            unhashed[key] = pending
+            if old is not None:
+                pending.removed.append(self._large_hashes.hash_of(key, old, forget=True))
+                pending.size_bytes -= record_size(key, old)
         for key, value in changes.items():
-            if key not in unhashed:
-                pending = self._pending[bisect_right(self._lows, key) - 1]
-                unhashed[key] = pending
-                if (old := self._get(key)) is not None:
-                    pending.removed.append(self._large_hashes.hash_of(key, old, forget=True))
-                    pending.size_bytes -= record_size(key, old)
             if value is not None and len(value) >= LARGE_VALUE_BYTES:
                 self._hash_large(key, value)
 
@@ -217,11 +219,12 @@ class RangeDigest:
         pending.size_bytes += record_size(key, value)
 
     def _hash_changes(self) -> None:
-        for key, pending in self._unhashed.items():
-            if (value := self._get(key)) is not None:
+        for key in list(self._unhashed):
+            value = self._get(key)
+            pending = self._unhashed.pop(key)  # so that no key counts twice after a failed read
+            if value is not None:
                 pending.added.append(record_hash(key, value))
                 pending.size_bytes += record_size(key, value)
-        self._unhashed.clear()
 
     def flush(self) -> None:
         """Bring the ranges up to date with all changes."""

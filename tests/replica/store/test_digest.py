@@ -12,8 +12,10 @@ from hypothesis import strategies as st
 
 from dwcp.wire.constants import RANGE_SIZE_MAX
 from dwcp_replica.consensus.state_ranges import listing_hash, listing_of, record_hash, record_size
+from dwcp_replica.store.digest import LARGE_VALUE_BYTES
 from dwcp_sim.world.memory_records import MemoryRecords
 from support.factor import scaled
+from support.store.failing import Flaky
 
 
 def key_of(number: int) -> bytes:
@@ -104,6 +106,30 @@ def test_ranges_split_and_merge_whatever_the_keys(count: int, key: Callable[[int
             records.remove(key(number))
         records.seal(2)
     assert records.digest() == MemoryRecords().digest()
+
+
+@pytest.mark.parametrize("failing_read", [1, 2])
+@pytest.mark.parametrize("size_bytes", [1, LARGE_VALUE_BYTES])
+def test_an_update_whose_read_fails_changes_nothing(failing_read: int, size_bytes: int) -> None:
+    """The store undoes a step that raises an exception, and goes on."""
+    records = Flaky()
+    records.update({b"a": b"old", b"b": b"old"})
+    before = records.digest()
+
+    records.fails_at = failing_read
+    with pytest.raises(ValueError, match="planted"):
+        records.update({b"a": bytes(size_bytes), b"b": bytes(size_bytes)})
+    assert records.digest() == before
+
+
+def test_a_digest_can_be_computed_again_after_a_read_has_failed() -> None:
+    records = Flaky()
+    records.update({b"a": b"new", b"b": b"new"})
+
+    records.fails_at = 2
+    with pytest.raises(ValueError, match="planted"):
+        records.digest()
+    check_ranges(records)
 
 
 def test_any_changed_byte_changes_the_digest() -> None:
