@@ -169,6 +169,7 @@ async def test_a_vote_for_a_false_frontier_does_not_block_the_true_one(tmp_path:
         lies = [Frontier(heads, bytes(32), 1, 1), Frontier((bytes(32),), bytes(32), 1, 1)]
         for lie in lies:
             liar.documents.frontier_voter.send_vote("notes", lie)
+            liar.documents.frontier_voter._send_batch()
             await until(
                 lambda lie=lie: any(
                     ("notes", lie) in ballot.votes
