@@ -4,6 +4,8 @@
 from __future__ import annotations
 
 import asyncio
+import sqlite3
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -218,6 +220,14 @@ async def test_a_confirmed_edit_survives_compactions_that_its_members_missed(
         assert str(notes.view()).count("of bob") == 1
 
 
+def database_bytes(path: Path) -> int:
+    """The size of the file after SQLite's next checkpoint. Until then, new pages are in the WAL."""
+    with closing(sqlite3.connect(path)) as database:
+        [(pages,)] = database.execute("PRAGMA page_count")
+        [(page_bytes,)] = database.execute("PRAGMA page_size")
+    return pages * page_bytes
+
+
 @pytest.mark.slow
 async def test_with_default_settings_endless_editing_takes_no_more_memory_or_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -231,8 +241,17 @@ async def test_with_default_settings_endless_editing_takes_no_more_memory_or_dis
     ):
         notes = ann.doc("notes")
         member = here.documents()[0].member
-        sizes = []
-        for _ in range(8):
+        files = (member.writer.file.path, tmp_path / "ann/documents.db")
+        early_sizes: list[tuple[int, ...]] = []
+
+        def sizes() -> tuple[int, ...]:
+            return (member.quotas.used_bytes, *map(database_bytes, files))
+
+        def is_as_small_as_before() -> bool:
+            columns = zip(sizes(), *early_sizes, strict=True)
+            return all(size < 1.5 * max(earlier) for size, *earlier in columns)
+
+        for number in range(8):
             async with here.client(1) as bob:
                 for _ in range(12):
                     for doc in (notes, bob.doc("notes")):
@@ -248,11 +267,11 @@ async def test_with_default_settings_endless_editing_takes_no_more_memory_or_dis
                     what="old edits are deleted",
                     timeout_s=30,
                 )
-            files = (member.writer.file.path, tmp_path / "ann/documents.db")
-            sizes.append((member.quotas.used_bytes, *(path.stat().st_size for path in files)))
+            if number < 4:
+                early_sizes.append(sizes())
+            else:
+                await until(is_as_small_as_before, what=lambda: f"{sizes()} like {early_sizes}")
         await until(lambda: notes.get("edits", "pn-counter") == 8 * 24, what="all edits, once")
-        for column in zip(*sizes, strict=True):
-            assert max(column[4:]) < 1.5 * max(column[:4]), sizes
 
 
 @pytest.mark.slow
