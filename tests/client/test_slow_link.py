@@ -133,9 +133,8 @@ async def test_edits_travel_once_to_and_from_each_member(tmp_path: Path) -> None
         typed(doc, "first")
         await doc.safe()
         await doc.synced()
-        # Each edit comes with two summaries and a receipt. A member that hears of it from another
-        # member first sends it back.
-        async with carrying(client, links, 4 * 200 * (3200 + 2200)):
+        # An edit has 2,200 bytes with its signature. The rest is for summaries and receipts.
+        async with carrying(client, links, 4 * 200 * (2200 + 200)):
             for number in range(200):
                 with doc.edit() as edit:
                     edit.set(f"k{number}", "x" * 2000)
