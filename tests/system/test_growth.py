@@ -23,6 +23,7 @@ from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp_gateway.grpc.rpc import RpcServer
 from dwcp_gateway.http.server import JsonServer
 from dwcp_replica.consensus.replica import Replica
+from dwcp_replica.durable.wal import Wal
 from dwcp_replica.limits import NodeLimits
 from dwcp_replica.net.links import LinkMonitor
 from dwcp_replica.node.engine.phase_timer import PhaseTimer
@@ -71,7 +72,7 @@ async def test_a_member_forgets_sessions_connections_and_watches(tmp_path: Path)
             await cluster.http.call("GET", f"{cluster.places[1].url}/unknown-{number}")
 
         member = cluster.running["test-1"]
-        limited = (Replica, Store, Ed25519Verifier, PhaseTimer, LinkMonitor, StateComparison)
+        limited = (Replica, Store, Wal, Ed25519Verifier, PhaseTimer, LinkMonitor, StateComparison)
         await assert_flat(churn, lambda: objects_in(member, without=limited))
 
 

@@ -15,6 +15,7 @@ from dwcp_replica.durable.archive import Archive
 from dwcp_replica.durable.wal import Wal
 from support.durable.logs import BINDING, read_archive
 from support.durable.logs import entry_record as entry
+from support.sizes import objects_in
 
 
 def open_wal(path: Path) -> tuple[Wal, list[object]]:
@@ -99,6 +100,14 @@ def test_the_headers_of_removed_entries_are_archived(tmp_path: Path) -> None:
     cut(wal, wal.start_over([entry(59)]), tmp_path)
     wanted = {entry(number).entry.header for number in range(1, 60)}
     assert set(archived_headers(tmp_path / "archive")) == wanted
+
+
+def test_the_headers_of_removed_entries_leave_the_memory(tmp_path: Path) -> None:
+    wal, _ = write_log(tmp_path)
+    assert objects_in(wal)["Wal: EntryHeader"] > 30
+    cut(wal, wal.start_over([entry(36)]), tmp_path)
+    assert objects_in(wal)["Wal: EntryHeader"] == 1
+    wal.close()
 
 
 def test_a_damaged_segment_does_not_keep_the_log_from_being_cut(tmp_path: Path) -> None:
