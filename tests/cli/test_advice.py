@@ -59,7 +59,7 @@ NOT_FOLLOWED = {
     MENTION: {
         "cli/cluster/admin.py: admin client export",
         "cli/cluster/admin.py: admin verify-chain",
-        "cli/cluster/backup.py: admin client export",
+        "cli/cluster/lifecycle.py: admin client export",
         "cli/data/txn_syntax.py: txn",
         "cli/diagnostics/top.py: top",
         "client/testing.py: pytest-fixture",
