@@ -27,6 +27,7 @@ from dwcp import Limits
 from dwcp.client import Client
 from dwcp.driver import driver_of
 from dwcp.errors import DWCPError
+from dwcp.limits.backoff import Backoff
 from dwcp.wire.constants import REPLICA_WINDOW
 from dwcp.wire.operations import PutRequest
 from dwcp.wire.records import EpochRecord
@@ -34,8 +35,8 @@ from dwcp.wire.records import EpochRecord
 PREFIX: Final = b"dwcp-bench/"
 BUCKET: Final = 1.01
 """Latencies are counted in buckets 1% wide, so that memory is bounded."""
-PAUSE_S: Final = 0.01
-"""The pause after an error. It avoids a tight loop while the cluster is down."""
+RETRY: Final = Backoff(first_ms=1_000, longest_ms=10_000)
+"""Quick retries of thousands of clients would leave this process no time to read the answers."""
 FILL_AT_ONCE: Final = 64
 READ_SHARE: Final = {"write": 0.0, "read": 1.0, "mixed": 0.5}
 
@@ -119,6 +120,7 @@ class Benchmark:
     ) -> None:
         """Run one client: send one operation at a time until the time is up."""
         value = dice.randbytes(self.value_bytes)
+        failures = 0
         while (sent_s := time.perf_counter()) < end_s:
             key = _key(dice.randrange(self.keys))
             operation: Coroutine[Any, Any, object]
@@ -133,8 +135,13 @@ class Benchmark:
             except DWCPError as error:
                 if began_s <= time.perf_counter():
                     self.errors[type(error).__name__] += 1
-                await asyncio.sleep(PAUSE_S)
+                # Without jitter, clients that were refused together would return together.
+                pause_s = RETRY.wait_s(failures) * dice.uniform(0.5, 1.0)
+                left_s = end_s - time.perf_counter()
+                failures += 1
+                await asyncio.sleep(min(pause_s, left_s))
             else:
+                failures = 0
                 self.answered += 1
                 done_s = time.perf_counter()
                 if began_s <= done_s < end_s:

@@ -62,6 +62,18 @@ async def test_refused_calls_do_not_count_as_part_of_an_envelope() -> None:
 
 
 @pytest.mark.thorough
+async def test_refused_callers_wait_longer_before_each_retry() -> None:
+    """No value fits into the queue. The first three pauses last at least 0.5, 1 and 2 s."""
+    async with Loopback(time.time_ns() // 1_000_000) as loopback:
+        members = loopback.members
+        limits = Limits(waiting_bytes_max=1024)
+        async with Client.connect(members.genesis, members.client, limits=limits) as client:
+            load = Benchmark("write", 1, 2048, 3.4, 0.0, 5, serializable=False)
+            await load.run(client)
+        assert 0 < load.errors["Busy"] <= 3
+
+
+@pytest.mark.thorough
 async def test_errors_after_the_end_of_the_run_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nothing is answered after the start: expect no operations, and one error per client."""
 

@@ -47,6 +47,7 @@ def bench(
     """Send reads, writes or both, and print operations per second and latencies.
 
     The command writes keys that begin with "dwcp-bench/". It exits with 1 if there were errors.
+    After an error, a client waits up to 1 s. That doubles with each further error, up to 10 s.
 
     In the result, the field `reads` has a count for each kind of read. `fast` and `serializable`
     reads bypassed the replicated log. All other kinds went through the log, and are named after the

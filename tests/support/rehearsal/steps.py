@@ -162,7 +162,7 @@ def slow_link(customer: Customer, hold_s: float) -> None:
 
 
 def overload(customer: Customer, hold_s: float) -> None:
-    """Two batch jobs write with 4,096 callers each, and retry at once."""
+    """Two batch jobs write with 4,096 callers each."""
     customer.start_shell("batch")
     bench = f"dwcp bench write --data /etc/dwcp --clients 4096 --seconds {hold_s:.0f}s -o json"
     command = ("exec", "batch", "--", "sh", "-c", f"{bench} || [ $? = 1 ]")  # 1: it had errors
