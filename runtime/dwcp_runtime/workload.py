@@ -137,9 +137,10 @@ class Benchmark:
                     self.errors[type(error).__name__] += 1
                 # Without jitter, clients that were refused together would return together.
                 pause_s = RETRY.wait_s(failures) * dice.uniform(0.5, 1.0)
-                left_s = end_s - time.perf_counter()
+                if time.perf_counter() + pause_s >= end_s:
+                    return
                 failures += 1
-                await asyncio.sleep(min(pause_s, left_s))
+                await asyncio.sleep(pause_s)
             else:
                 failures = 0
                 self.answered += 1
