@@ -28,7 +28,7 @@ from compare.regions_page import DWCP, ETCD, OPERATIONS
 from compare.systems import READY_S, Cluster, check_no_advice, etcd_command
 from support.cli.continents import sites_on
 from support.cli.internet import internet
-from support.cli.sites import agree, policy_of
+from support.cli.sites import agree, policy_of, wait_for_newest_version
 from support.peers.build import ensure
 from support.replica.authority import Authority
 
@@ -112,12 +112,13 @@ class DwcpSites(Deployment):
     def __init__(self, root: Path, stack: ExitStack) -> None:
         super().__init__(root, stack)
         names = [region.lower() for region in REGIONS]
-        # The first site in the alphabet leads, unless it starts late. This saves the restarts.
-        names[REGIONS.index(self.wanted_leader)] = "a"
+        # The second site in the alphabet leads after the version is raised. This saves restarts.
+        names[REGIONS.index(self.wanted_leader)] = f"{min(names)}2"
         self._regions = dict(zip(names, REGIONS, strict=True))
         self._sites = stack.enter_context(sites_on(self.network, self._directory, names))
         prefixes = [{"prefix": PREFIX, "quota": "64Mi", "write": names}]
         agree(self._sites, policy_of(self._sites, prefixes=prefixes))
+        wait_for_newest_version(self._sites)
         self._move_leader()
         for region, site in zip(REGIONS, self._sites, strict=True):
             files = self._authority.issue(region, self._hosts[region].ip)
