@@ -7,7 +7,8 @@ as much work as they can execute in a short time (docs/design/limits.md).
 After each answer, the window is adjusted as in FAST TCP (Wei, Jin, Low and Hegde 2006). The new
 size is `bytes in flight * allowed latency / measured latency + BYTES_MIN`. Under load, all clients
 lose the same fraction of their windows, and gain the same `BYTES_MIN`. A large window thus loses
-more bytes than a small one, until all windows are equal.
+more bytes than a small one, until all windows are equal. This holds only among clients that have
+seen the same lowest latency. A client that has seen only slower answers keeps a larger window.
 
 This module does no I/O and reads no clock. Each `OperationQueue` has one window.
 """
