@@ -43,7 +43,6 @@ class DocumentCatchUp:
     def __init__(self, gossip: Gossip) -> None:
         self._gossip = gossip
         self._peers: dict[Link, _Peer] = {}
-        self._now_ms = 0
         self._ask_at_ms = 0
         self.done: frozenset[Link] = frozenset()
 
@@ -81,7 +80,7 @@ class DocumentCatchUp:
             if not heads or not all(head in graph for head in heads):
                 behind.append(name)
                 # We need the peer's heads, and `Gossip` starts no exchange for a busy document.
-                self._gossip.exchanges.begin(link, name, self._now_ms)
+                self._gossip.exchanges.begin(link, name)
         has_more_names = bool(message.high)
         if behind or has_more_names:
             peer.open[message.part] = max(first, min(behind, default=message.high))
@@ -90,7 +89,6 @@ class DocumentCatchUp:
 
     def tick(self, now_ms: int) -> None:
         """Ask the peers for their document versions in all unfinished partitions."""
-        self._now_ms = now_ms
         if now_ms < self._ask_at_ms:
             return
         self._ask_at_ms = now_ms + ASK_MS

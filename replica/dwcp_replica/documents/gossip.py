@@ -5,9 +5,6 @@ operation on only if its author could not do that. Each client gets the operatio
 its source. A little later, all members announce their heads (recent_changes.py), and a replica that
 lacks one asks for it.
 
-In cluster version 1, a member instead forwards each new operation to FANOUT random members, which
-forward it in turn (Demers and others 1987), and to all its clients.
-
 Messages can be lost, so each member also starts a *round* of comparisons every ROUND_MS:
 
 1. Member A sends a single digest of all its documents to FANOUT peers.
@@ -85,7 +82,6 @@ class Gossip:
         self._control: dict[Link, deque[Control]] = {}
         self._open: dict[str, OrderedDict[Link, None]] = {}
         self._next_round_ms = 0
-        self._uses_pushes = False
         self._is_source_for: set[Link] = set()
         self._recent = RecentChanges(store)
         for document in store:
@@ -97,15 +93,8 @@ class Gossip:
 
     # links
 
-    def use_pushes(self) -> None:
-        """Note that the cluster version has risen, so that all members know `Push` and `Heads`."""
-        self._uses_pushes = True
-        for link in self.sources():
-            self.exchanges.use_pushes(link)
-
     def subscribe(self, link: Link, *, is_source: bool) -> None:
-        """Send a client `Heads` from now on. If we are its source, also push to it."""
-        self.exchanges.use_pushes(link)
+        """Note whether we are a client's source, which pushes new operations to it."""
         if is_source:
             self._is_source_for.add(link)
         else:
@@ -116,8 +105,6 @@ class Gossip:
         self.exchanges.add(link)
         self._control[link] = deque(maxlen=CONTROL_MAX)
         if link < CLIENTS:
-            if self._uses_pushes:
-                self.exchanges.use_pushes(link)
             self.send_control(link, Digests(self.partitions.digests()))
 
     def disconnect(self, link: Link) -> None:
@@ -131,10 +118,10 @@ class Gossip:
         for name in [name for name, links in self._open.items() if link in links]:
             self.close(link, name)
 
-    def open(self, link: Link, name: str, now_ms: int) -> None:
+    def open(self, link: Link, name: str) -> None:
         """Subscribe a client to a document's operations."""
         self._open.setdefault(name, OrderedDict())[link] = None
-        self.exchanges.begin(link, name, now_ms)
+        self.exchanges.begin(link, name)
 
     def close(self, link: Link, name: str) -> None:
         """End a client's subscription to a document."""
@@ -170,22 +157,21 @@ class Gossip:
                 # The message may release operations that waited here, and that only we have.
                 received = {operation.hash() for operation in message.operations}
                 has_released = not received.issuperset(update.applied)
-                pass_on = (
-                    self._is_asked_to_pass_on(link, message) if link >= CLIENTS else has_released
-                )
+                is_asked = isinstance(message, Push) and message.pass_on
+                pass_on = is_asked if link >= CLIENTS else has_released
                 self._changed(update, link, pass_on=pass_on)
                 if has_released:
                     self._recent.add(update.document, None)
                 return update
             case Heads():
                 for name in self._choose(self.exchanges.behind(message), REPAIRS_MAX):
-                    self.exchanges.begin(link, name, now_ms)
+                    self.exchanges.begin(link, name)
             case RootDigest(root) if root != self.partitions.root():
                 self.send_control(link, Digests(self.partitions.digests()))
             case Digests():
                 self._compare(link, message)
             case Versions():
-                self._compare_versions(link, message, now_ms)
+                self._compare_versions(link, message)
             case Processed():
                 self.exchanges.processed(link, message)
             case ImageRequest():
@@ -193,11 +179,6 @@ class Gossip:
             case ImagePart():
                 self._on_image(link, message)
         return DocumentUpdate("")
-
-    def _is_asked_to_pass_on(self, client: Link, message: SyncMessage) -> bool:
-        # A client without pushes cannot tell us whether it reaches the other members.
-        is_asked = isinstance(message, Push) and message.pass_on
-        return is_asked or not self.exchanges.uses_pushes(client)
 
     def deliver(
         self, operation: Operation, *, is_from_log: bool = False, author: Link | None = None
@@ -212,10 +193,7 @@ class Gossip:
         received = self.store.receive(operation)
         refused = (received.reason,) if received.reason else ()
         update = DocumentUpdate(name, received.applied, refused)
-        # A client without pushes needs our summary, and the author may lack released operations.
-        if author is not None and (
-            len(update.applied) > 1 or not self.exchanges.uses_pushes(author)
-        ):
+        if len(update.applied) > 1:  # the author may lack the operations that this one has released
             author = None
         self._changed(update, author, pass_on=not is_from_log)
         return update
@@ -275,15 +253,9 @@ class Gossip:
         self.partitions.note(self.store.document(name))
         self._recent.add(name, sender)
         # Members that are not connected now learn of the change when they compare documents.
-        if not self._uses_pushes:
-            receivers = self._choose(set(self.members()) - {sender}, FANOUT)
-        elif pass_on:
-            receivers = self.members()
-        else:
-            receivers = []
+        receivers = self.members() if pass_on else []
         for link in self.opened(name):
-            wants_all = link in self._is_source_for or not self.exchanges.uses_pushes(link)
-            if wants_all and link != sender:
+            if link in self._is_source_for and link != sender:
                 receivers.append(link)
         for link in receivers:
             self.exchanges.push(link, name, update.applied)
@@ -295,9 +267,8 @@ class Gossip:
                 if link != only_sender:
                     by_link.setdefault(link, []).append(heads)
         for link, documents in by_link.items():
-            if self.exchanges.uses_pushes(link):
-                for message in messages_of(documents):
-                    self.send_control(link, message)
+            for message in messages_of(documents):
+                self.send_control(link, message)
 
     def _choose(self, candidates: Iterable[_Candidate], count: int) -> list[_Candidate]:
         """Choose up to `count` candidates at random."""
@@ -329,12 +300,12 @@ class Gossip:
                 for versions in self.partitions.versions(partition):
                     self.send_control(link, versions)
 
-    def _compare_versions(self, link: Link, message: Versions, now_ms: int) -> None:
+    def _compare_versions(self, link: Link, message: Versions) -> None:
         theirs = {version.document: version.state for version in message.versions}
         names = dict.fromkeys(self.partitions.names(message.part, message.low, message.high))
         names |= dict.fromkeys(name for name in theirs if part_of(name) == message.part)
         for name in names:
             # A busy document differs all the time. Announced heads show if it needs a repair.
-            is_busy = self._uses_pushes and name in self._recent
+            is_busy = name in self._recent
             if not is_busy and self.partitions.state(name) != theirs.get(name):
-                self.exchanges.begin(link, name, now_ms)
+                self.exchanges.begin(link, name)

@@ -23,8 +23,8 @@ def edit_steadily(world: World, notes: Document, duration_ms: int) -> None:
             world.pass_ms(50)
 
 
-def connected_world(*, uses_pushes: bool = True) -> tuple[World, Document]:
-    world = World(4, seed=1, one_way_ms=150, uses_pushes=uses_pushes)
+def connected_world() -> tuple[World, Document]:
+    world = World(4, seed=1, one_way_ms=150)
     notes = document()
     world.join_all()
     world.submit(0, write(notes, "first"))
@@ -53,17 +53,10 @@ def test_a_repair_ends_although_the_document_keeps_changing() -> None:
     assert not world.heard[SyncMessage]
 
 
-def test_cluster_version_1_gets_no_new_messages() -> None:
-    world, notes = connected_world(uses_pushes=False)
-    edit_steadily(world, notes, ROUND_MS)
-    assert not world.heard[Heads]
-    assert not world.heard[Push]
-
-
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(scaled(12)))
-def test_members_converge_and_fall_silent_after_faults_and_a_rise(seed: int) -> None:
-    world = World(4, seed, one_way_ms=40, loss=0.02, uses_pushes=False)
+def test_members_converge_and_fall_silent_after_faults(seed: int) -> None:
+    world = World(4, seed, one_way_ms=40, loss=0.02)
     draw = world.random
     authors = [document(name) for name in ("notes", "notes", "notes", "plan")]
     world.join_all()
@@ -74,15 +67,13 @@ def test_members_converge_and_fall_silent_after_faults_and_a_rise(seed: int) -> 
         for member in {person, *draw.sample(range(4), draw.randrange(4))}:
             world.members[member].deliver(operation, is_from_log=draw.random() < 0.8)
         first, second = draw.sample(range(4), 2)
-        match draw.choice(["cut", "join", "restart", "rise", "rise", "drop", "deliver"]):
+        match draw.choice(["cut", "join", "restart", "drop", "deliver"]):
             case "cut":
                 world.cut(first, second)
             case "join":
                 world.join_all()
             case "restart":
                 world.restart(first)
-            case "rise":
-                world.members[first].use_pushes()
             case "drop":
                 world.lies[first] = lambda *_: []
             case "deliver":
@@ -93,8 +84,6 @@ def test_members_converge_and_fall_silent_after_faults_and_a_rise(seed: int) -> 
     world.run(world.converged, limit_ms=3 * ROUND_MS)
     assert sum(len(stored.graph) for stored in world.members[0].store) == 40
 
-    for member in world.members:
-        member.use_pushes()
     world.pass_ms(2 * ROUND_MS)
     world.heard.clear()
     world.pass_ms(2 * ROUND_MS)

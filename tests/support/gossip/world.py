@@ -35,8 +35,6 @@ class World:
     one_way_ms: int = 5
     loss: float = 0.0
     rate: float = 12_500.0
-    uses_pushes: bool = True
-    """False in cluster version 1."""
     heard: Counter[type] = field(default_factory=Counter)
     now_ms: int = 0
     sent_bytes: int = 0
@@ -61,8 +59,6 @@ class World:
             self.at(0, lambda: self.pump((number, link)))
 
         member = Gossip(store, self.random.randrange, wake)
-        if self.uses_pushes:
-            member.use_pushes()
         if number < len(self.members):
             self.members[number] = member
         else:

@@ -4,8 +4,8 @@ An *exchange* synchronizes the operations of one document with one peer. The mod
 implements a single exchange. This module runs the exchanges of all documents over all *links*
 (connections). It does no I/O, and is used by both clients and cluster members.
 
-From cluster version 2 on, a new operation is *pushed*: it is sent once, without a summary and
-without an answer. Exchanges then only repair what a push has missed.
+A new operation is *pushed*: it is sent once, without a summary and without an answer. Exchanges
+only repair what a push has missed.
 
 The documents on a link take turns. Messages are not queued: the caller calls `next_frame` whenever
 a link is ready to send. Each frame is therefore up to date, and a slow link delays no other link.
@@ -49,6 +49,8 @@ EXCHANGES_MAX: Final = 4096
 If there are more, we drop the exchange that has been idle longest. The only cost is that the next
 message about that document is larger.
 """
+PUSH_MAX: Final = 64
+"""The maximum number of new operations that we send unasked. With more, we send a summary first."""
 RETRY_MS: Final = 1_000
 RETRY: Final = Backoff(RETRY_MS, 5_000)
 TRIES_MAX: Final = 8
@@ -69,7 +71,6 @@ class Exchange:
     """
 
     state: SyncState = field(default_factory=SyncState)
-    received_ms: int = 0
     tries: int = 0
     due_ms: int | None = None
     since_ms: int | None = None
@@ -89,7 +90,6 @@ class _Outflow:
     retrying: dict[str, None] = field(default_factory=dict)
     sent_bytes: int = 0
     confirmed_bytes: int = 0
-    uses_pushes: bool = False
 
 
 @dataclass(slots=True)
@@ -133,20 +133,6 @@ class Exchanges:
         """Start to send over a link. Messages sent over an earlier connection are forgotten."""
         self._links[link] = _Outflow()
 
-    def use_pushes(self, link: Link) -> None:
-        """Use summaries only to repair, until the connection ends. The peer must know `Push`."""
-        outflow = self._links.get(link)
-        if outflow is not None and not outflow.uses_pushes:
-            outflow.uses_pushes = True
-            for name, exchange in list(outflow.exchanges.items()):
-                exchange.state.only_repairs = True
-                if name in outflow.ready:  # its new operations would no longer be sent
-                    self.announce(name, [link])
-
-    def uses_pushes(self, link: Link) -> bool:
-        """True if `use_pushes` was called for the link's current connection."""
-        return link in self._links and self._links[link].uses_pushes
-
     def reset_inflow(self, link: Link) -> None:
         """Count received bytes from 0, because the other side has a new connection to us."""
         self._inflow[link] = _Inflow()
@@ -178,7 +164,7 @@ class Exchanges:
         outflow = self._links.get(link)
         return None if outflow is None else outflow.exchanges.get(name)
 
-    def begin(self, link: Link, name: str, now_ms: int) -> None:
+    def begin(self, link: Link, name: str) -> None:
         """Start an exchange, because the other side may have another version.
 
         Does nothing if an exchange about the document is under way.
@@ -187,11 +173,7 @@ class Exchanges:
         if outflow is None:
             return
         exchange = self._exchange(outflow, name)
-        if outflow.uses_pushes:
-            is_active = exchange.state.awaits_summary and exchange.due_ms is not None
-        else:
-            is_active = exchange.received_ms != 0 and now_ms - exchange.received_ms < RETRY_MS
-        if is_active:
+        if exchange.state.awaits_summary and exchange.due_ms is not None:
             return
         exchange.state.again()
         exchange.tries = 0
@@ -213,20 +195,18 @@ class Exchanges:
         for link in links:
             outflow = self._links.get(link)
             if outflow is not None:
-                exchange = self._exchange(outflow, name)
-                if outflow.uses_pushes:
-                    exchange.state.announced = None
+                self._exchange(outflow, name).state.owes_summary = True
                 self._schedule(link, outflow, name)
 
     def push(
         self, link: Link, name: str, hashes: Sequence[bytes], *, pass_on: bool = False
     ) -> None:
-        """Send new operations. If too many wait, or the link uses no pushes, `announce` instead."""
+        """Send new operations. If too many wait, `announce` instead."""
         outflow = self._links.get(link)
         if outflow is None:
             return
         exchange = self._exchange(outflow, name)
-        if outflow.uses_pushes and len(exchange.pushes) + len(hashes) <= sync.PUSH_MAX:
+        if len(exchange.pushes) + len(hashes) <= PUSH_MAX:
             exchange.pushes += hashes
             exchange.pass_on = pass_on
             self._schedule(link, outflow, name)
@@ -261,7 +241,6 @@ class Exchanges:
         if isinstance(message, Push):
             result = sync.merge(document, message.operations)
         else:
-            exchange.received_ms = now_ms
             exchange.tries = 0
             if message.operations:
                 exchange.due_ms = None  # the repair makes progress, so its timer starts again
@@ -340,7 +319,7 @@ class Exchanges:
         if message is not None and message.operations:
             exchange.due_ms = None
         # A stream of pushes must not keep postponing the retry of a repair.
-        if message is not None or not exchange.state.only_repairs:
+        if message is not None:
             self._update_timers(self._links[link], name, document, exchange, now_ms)
         return message
 
@@ -367,9 +346,7 @@ class Exchanges:
     def _exchange(self, outflow: _Outflow, name: str) -> Exchange:
         exchange = outflow.exchanges.get(name)
         if exchange is None:
-            exchange = outflow.exchanges[name] = Exchange(
-                SyncState(only_repairs=outflow.uses_pushes)
-            )
+            exchange = outflow.exchanges[name] = Exchange()
             if len(outflow.exchanges) > EXCHANGES_MAX:
                 oldest, _ = outflow.exchanges.popitem(last=False)
                 outflow.ready.pop(oldest, None)
@@ -385,7 +362,7 @@ class Exchanges:
         self, outflow: _Outflow, name: str, document: Document, exchange: Exchange, now_ms: int
     ) -> None:
         """Stop the retry timer if the exchange is finished. Otherwise make sure that it runs."""
-        if sync.is_finished(document, exchange.state):
+        if sync.has_all_of_peer(document, exchange.state):
             exchange.due_ms = None
             outflow.retrying.pop(name, None)
             if exchange.since_ms is not None:
@@ -395,7 +372,7 @@ class Exchanges:
         if exchange.since_ms is None:
             exchange.since_ms = now_ms
         # Only our retry makes the peer send operations again, so its summaries must not delay that.
-        if exchange.due_ms is None or not exchange.state.only_repairs:
+        if exchange.due_ms is None:
             exchange.due_ms = now_ms + RETRY.wait_ms(exchange.tries)
         outflow.retrying[name] = None
 

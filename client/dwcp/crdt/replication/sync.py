@@ -8,18 +8,12 @@ Eventual Consistency", algorithm 2). The peer answers with the missing operation
 One round trip is usually enough. But if our filter gives a false positive, the peer thinks that we
 have an operation, and skips it. We then notice a missing predecessor or head, and request it.
 
-If we have only a few new operations, we send them immediately. If we have many, as after a network
-partition, the peer may already have received them from other replicas. We then send a summary
-first, and the peer's answer shows which operations it still needs.
+New operations are pushed outside this protocol (exchanges.py), which only *repairs*. So a change of
+our version sends nothing. We answer only a *request*: a peer's first summary, one with `retry`, or
+one that needs other operations than the last. So a repair ends even if edits keep arriving.
 
-We send a summary whenever our version has changed, and when we finish sending operations. The peer
-acknowledges our summary in the field `seen` of its own summary. Until then, we regard the sent
-operations as *in flight*, and do not resend them.
-
-That costs several messages for each operation. From cluster version 2 on, new operations are
-therefore pushed outside this protocol (exchanges.py), which only *repairs*. A change of our version
-then sends nothing. We answer only a *request*: a peer's first summary, one with `retry`, or one
-that needs other operations than the last. So a repair ends even if the document keeps changing.
+We send a summary when we finish sending operations. The peer acknowledges it in the field `seen` of
+its own summary. Until then, we regard the sent operations as *in flight*, and do not resend them.
 
 `SyncState.again` makes the next `generate` send a summary even if nothing has changed. Call it
 periodically, and when a message was lost. A `SyncState` lasts for one connection.
@@ -51,8 +45,6 @@ MESSAGE_OPERATIONS: Final = 1024
 OPERATION_OVERHEAD_BYTES: Final = 128
 SHARED_HEADS_MAX: Final = 64
 FLIGHTS_MAX: Final = 256
-PUSH_MAX: Final = 64
-"""The maximum number of new operations that we send unasked. With more, we send a summary first."""
 
 
 @dataclass(slots=True)
@@ -76,16 +68,9 @@ class SyncState:
     """The version in the peer's last summary, or ZERO_HASH before the first."""
     their_unknown: list[bytes] = field(default_factory=list)
     """The peer's heads that we lack."""
-    their_seen: bytes = ZERO_HASH
-    """The last version of ours that the peer has heard of."""
     their_compactions: int = 0
-    announced: bytes | None = None
-    """The version in our last summary. None forces a new summary."""
-    asked: tuple[bytes, bytes] | None = None
-    """(our version, the peer's version) at the time of our last summary.
-
-    We request missing operations only once for each such pair.
-    """
+    owes_summary: bool = True
+    """True if our next message must have a summary, even if we need nothing."""
     expecting: bool = False
     """The peer is in the middle of a stream of operations."""
     queue: deque[int] = field(default_factory=deque)
@@ -93,16 +78,10 @@ class SyncState:
     sending: list[int] = field(default_factory=list)
     """The operations that were sent since our last summary."""
     flights: deque[Flight] = field(default_factory=lambda: deque(maxlen=FLIGHTS_MAX))
-    queued_count: int = 0
-    """How many operations the document had when we last filled `queue`."""
-    from_them: set[int] = field(default_factory=set)
-    """New operations that came from this peer, and need not go back to it."""
     retry: bool = False
     """If true, our next summary asks the peer to treat all in-flight operations as lost."""
     generation: int = 0
     """The last known `Document.generation`. It changes when the operations are renumbered."""
-    only_repairs: bool = False
-    """True if new operations are pushed, so that summaries only repair."""
     awaits_summary: bool = False
     """We have made a request, and no summary has arrived since."""
     our_need: tuple[bytes, ...] = ()
@@ -113,9 +92,9 @@ class SyncState:
 
     def again(self) -> None:
         """Make the next `generate` send a summary even if nothing has changed."""
-        self.announced = None
+        self.owes_summary = True
         self.retry = True
-        self.awaits_summary = self.only_repairs
+        self.awaits_summary = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,18 +119,13 @@ def has_all_of_peer(document: Document, state: SyncState) -> bool:
     return all(name in document.graph for name in state.their_unknown)
 
 
-def is_finished(document: Document, state: SyncState) -> bool:
-    """True if we expect no further message from the peer."""
-    return has_all_of_peer(document, state) if state.only_repairs else is_equal(document, state)
-
-
 def generate(document: Document, state: SyncState, *, may_read: bool = True) -> SyncMessage | None:
     """Return the next message for this peer, or None if there is nothing to send.
 
     If the peer has no right to read the document, we send it no operations. It still gets
     summaries, so that it can work out which of its own operations to send.
     """
-    _queue_new_operations(document, state)
+    _follow_renumbering(document, state)
     if not may_read:
         state.queue.clear()
     operations = _take_batch(document, state)
@@ -173,7 +147,6 @@ def receive(
         document.refused["document"] += 1
         return SyncResult((), ("document",))
     result = merge(document, message.operations)
-    state.from_them.update(document.graph.numbers[name] for name in result.applied)
     state.expecting = message.summary is None
     if message.summary is not None:
         if not is_under_way:
@@ -194,32 +167,15 @@ def merge(document: Document, operations: Iterable[Operation]) -> SyncResult:
     return SyncResult(tuple(applied), tuple(refused))
 
 
-def _queue_new_operations(document: Document, state: SyncState) -> None:
-    """Queue the operations that are new since the last call. Skip any that came from this peer.
-
-    Queues nothing before the peer's first summary, or if more than `PUSH_MAX` operations are new.
-    """
-    if state.generation != document.generation:  # the document has renumbered its operations
-        _forget_numbers(document, state)
-    count = len(document.graph)
-    if state.their_state != ZERO_HASH and not state.only_repairs:
-        new = [
-            number for number in range(state.queued_count, count) if number not in state.from_them
-        ]
-        if len(new) <= PUSH_MAX:
-            state.queue.extend(new)
-    state.queued_count = count
-    state.from_them.clear()
-
-
-def _forget_numbers(document: Document, state: SyncState) -> None:
+def _follow_renumbering(document: Document, state: SyncState) -> None:
+    """Forget the numbers of our operations if the document has changed them."""
+    if state.generation == document.generation:
+        return
     state.generation = document.generation
     state.queue.clear()
     state.sending.clear()
     state.flights.clear()
-    state.from_them.clear()
-    state.queued_count = len(document.graph)
-    state.announced = None
+    state.owes_summary = True
 
 
 def _take_batch(document: Document, state: SyncState) -> tuple[Operation, ...]:
@@ -237,17 +193,11 @@ def _take_batch(document: Document, state: SyncState) -> tuple[Operation, ...]:
 
 def _needs_summary(document: Document, state: SyncState) -> bool:
     """True if we must send a summary, to announce our version or to request missing operations."""
-    if state.announced is None:
+    if state.owes_summary:
         return True
-    if state.expecting:
+    if state.expecting or state.awaits_summary:
         return False
-    if state.only_repairs:
-        return not state.awaits_summary and _need(document, state) not in ((), state.our_need)
-    ours = document.graph.state()
-    if state.announced != ours:
-        return True
-    unknown = any(name not in document.graph for name in state.their_unknown)
-    return unknown and state.their_seen == ours and state.asked != (ours, state.their_state)
+    return _need(document, state) not in ((), state.our_need)
 
 
 def _need(document: Document, state: SyncState) -> tuple[bytes, ...]:
@@ -265,7 +215,7 @@ def _summary(document: Document, state: SyncState) -> Summary:
     ours = graph.state()
     state.their_unknown = [name for name in state.their_unknown if name not in graph]
     need = _need(document, state)
-    if state.only_repairs and need not in ((), state.our_need):
+    if need not in ((), state.our_need):
         state.awaits_summary = True
     state.our_need = need
     since = state.shared
@@ -279,8 +229,7 @@ def _summary(document: Document, state: SyncState) -> Summary:
         since = [*since, *graph.prefix_heads(filtered[0])]
     retry = state.retry
     state.retry = False
-    state.announced = ours
-    state.asked = (ours, state.their_state)
+    state.owes_summary = False
     state.flights.append(Flight(ours, state.sending))
     state.sending = []
     salt = int.from_bytes(ours[:7], "big")
@@ -298,10 +247,8 @@ def _summary(document: Document, state: SyncState) -> Summary:
 
 def _take_summary(document: Document, state: SyncState, summary: Summary) -> None:
     graph = document.graph
-    if state.generation != document.generation:
-        _forget_numbers(document, state)
+    _follow_renumbering(document, state)
     state.their_state = summary.state
-    state.their_seen = summary.seen
     state.their_compactions = summary.compactions
     state.their_unknown = [name for name in summary.heads if name not in graph]
     known = [name for name in summary.heads if name in graph]
@@ -312,11 +259,11 @@ def _take_summary(document: Document, state: SyncState, summary: Summary) -> Non
     state.their_need = summary.need
     if not state.retry:  # otherwise our request is not even sent yet
         state.awaits_summary = False
-    if state.only_repairs and is_request:
-        state.announced = None
+    if is_request:
+        state.owes_summary = True
     if is_same_version:
         state.queue.clear()
-    elif is_request or not state.only_repairs:
+    elif is_request:
         in_flight = set(state.sending).union(*(flight.numbers for flight in state.flights))
         lacking = _lacking(document, state, summary, known)
         state.queue = deque(number for number in lacking if number not in in_flight)
@@ -325,8 +272,6 @@ def _take_summary(document: Document, state: SyncState, summary: Summary) -> Non
     shared = {graph.numbers[name] for name in (*known, *state.shared) if name in graph}
     newest = sorted(shared, reverse=True)[:SHARED_HEADS_MAX]
     state.shared = [graph.hashes[number] for number in newest]
-    state.queued_count = len(graph)
-    state.from_them.clear()
 
 
 def _drop_flights(state: SyncState, summary: Summary) -> None:

@@ -158,10 +158,7 @@ class EditSender:
         """Let the members fetch what they lack, and ask for these operations' receipts again."""
         if self._may_send(name):
             for member in self._members.connected():
-                if member in self._source:
-                    self._exchanges.begin(member, name, now_ms())
-                else:
-                    self._exchanges.announce(name, [member])
+                self._exchanges.begin(member, name)
             self.request_receipts(name, operations)
 
     @property

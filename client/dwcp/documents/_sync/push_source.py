@@ -22,9 +22,6 @@ class PushSource:
         self._preferred: set[int] = set()
         self._ahead: set[int] = set()
 
-    def __contains__(self, member: int) -> bool:
-        return member in self._subscribed
-
     def add(self, member: int, *, is_preferred: bool) -> None:
         """Subscribe at a connected member. A preferred source is only replaced by another one."""
         self._subscribed.append(member)

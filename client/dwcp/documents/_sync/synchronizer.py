@@ -66,7 +66,6 @@ from dwcp.wire.documents.frontiers import (
 )
 from dwcp.wire.documents.gossip import (
     OPENED_MAX,
-    PUSH_VERSION,
     READ_DENIED,
     Close,
     Denied,
@@ -244,20 +243,15 @@ class Synchronizer:
                 outbox.change_epoch(self._voters())
                 self.sender.request_receipts(name, outbox.unsafe())
         self.members.update()
-        for member in self.members.connected():
-            self._subscribe(member)
 
     def _subscribe(self, member: int) -> None:
-        """Use pushes on a member's connection, if the cluster version has them."""
+        """Tell a member that has just connected whether it is our source."""
         checker = self._hooks.checker
-        if checker.records.current.version < PUSH_VERSION or member in self.source:
-            return
         # Only a member of our own site can send us the edits of all sites (see `_vouched`).
         site = self._authors.site_of(checker.peers[member].identity)
         signer, _ = self.author()
         is_ours = site is not None and site == self._authors.site_of(signer.public_key)
         self.source.add(member, is_preferred=is_ours)
-        self.exchanges.use_pushes(member)
 
     def _save_records(self) -> None:
         if self._file is not None:
@@ -370,8 +364,8 @@ class Synchronizer:
         for member in self.members.connected():
             if member in refusing:
                 self._begin_sync(member, name)
-            elif member in self.source and not tracked.is_foreign:
-                self.exchanges.begin(member, name, now_ms())
+            elif not tracked.is_foreign:
+                self.exchanges.begin(member, name)
 
     def may_write(self, name: str) -> bool:
         """True if this client may edit the document in the newest known epoch."""
@@ -663,7 +657,7 @@ class Synchronizer:
             for member in self.members.connected():
                 self._begin_sync(member, name)
             self.sender.send(name, outbox.unsafe())
-        elif unsafe or document.heads != known_heads or self.source.member is None:
+        elif unsafe or document.heads != known_heads:
             self.sender.repair(name, outbox.unsafe())
 
     def _sign_again(self, draft: Document, document: Document) -> None:
@@ -741,7 +735,7 @@ class Synchronizer:
     def _begin_sync(self, member: int, name: str) -> None:
         if not self._track(name).is_foreign:
             self.members.send(member, encode_gossip(Open(name)))
-            self.exchanges.begin(member, name, now_ms())
+            self.exchanges.begin(member, name)
 
     def on_message(self, member: int, message: ReplicaGossip) -> None:
         """Process a message from a member."""
@@ -767,7 +761,7 @@ class Synchronizer:
         for name in self.exchanges.behind(message):
             if self._find_open(name) is not None and not self._is_draft(name):
                 self.source.note_ahead(member)
-                self.exchanges.begin(member, name, now_ms())
+                self.exchanges.begin(member, name)
 
     def _on_sync_message(self, member: int, message: SyncMessage) -> None:
         name = message.document

@@ -30,8 +30,6 @@ from dwcp.wire.signing import (
     Signer,
 )
 
-PUSH_VERSION: Final = 2
-"""The cluster version that added `Subscribe`, `Push` and `Heads`."""
 ANNOUNCED_MAX: Final = 256
 """The maximum number of documents in one `Heads`."""
 OPENED_MAX: Final = 4096
@@ -68,9 +66,9 @@ class Close(Struct, frozen=True, array_like=True, tag="doc-close"):
 
 
 class Subscribe(Struct, frozen=True, array_like=True, tag="doc-subscribe"):
-    """A client wants `Heads` for its open documents, instead of a summary after each change.
+    """A client says whether it wants a `Push` of each new operation from this member.
 
-    If `is_source` is true, it also wants a `Push` of each new operation.
+    It gets `Heads` for its open documents either way.
     """
 
     is_source: bool

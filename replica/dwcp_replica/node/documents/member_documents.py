@@ -44,7 +44,6 @@ from dwcp.limits import Allowance
 from dwcp.wire.documents.frontiers import Frontier
 from dwcp.wire.documents.gossip import (
     CLAIMS_MAX,
-    PUSH_VERSION,
     Claim,
     ClientGossip,
     Close,
@@ -188,8 +187,6 @@ class MemberDocuments:
         self._voters = Voters(record.epoch, scope_of(self.genesis, record), keys)
         self._me = me
         self.signer = signer
-        if record.version >= PUSH_VERSION:
-            self.gossip.use_pushes()
         for update in self.gossip.epoch_known(record.epoch):
             self._schedule_save(update)
 
@@ -284,7 +281,7 @@ class MemberDocuments:
             case SyncMessage():
                 self._receive_sync(link, message, size_bytes)
             case Open(document):
-                self.gossip.open(link, document, monotonic_ms())
+                self.gossip.open(link, document)
             case Close(document):
                 self.gossip.close(link, document)
             case Subscribe(is_source):
@@ -371,7 +368,7 @@ class MemberDocuments:
                     # Members usually have the document already. Send its operations only if an
                     # earlier `Claim` did not bring enough receipts.
                     if is_repeated:
-                        self.gossip.exchanges.begin(link, name, monotonic_ms())
+                        self.gossip.exchanges.begin(link, name)
                 # Pause regularly, so that the send queues don't overflow. Also pause after the last
                 # document, to wait for answers.
                 if count == len(names) or count % (CONTROL_MAX // 2) == 0:

@@ -33,7 +33,7 @@ class Pair:
                 edit.insert("body", 0, text)
             assert edit.operation is not None
             self.a.store.receive(edit.operation)
-        self.a.begin(A_TO_B, name, 0)
+        self.a.begin(A_TO_B, name)
 
     def frames_from(self, side: Exchanges, now_ms: int = 0) -> list[bytes]:
         link = A_TO_B if side is self.a else B_TO_A
@@ -123,7 +123,7 @@ def test_an_empty_document_is_not_kept() -> None:
     """A stranger who mentions a thousand names does not create a thousand documents."""
     pair = Pair()
     for number in range(1000):
-        pair.a.begin(A_TO_B, f"ghost {number}", 0)
+        pair.a.begin(A_TO_B, f"ghost {number}")
     pair.exchange()
     assert len(pair.a.store) == len(pair.b.store) == 0
 

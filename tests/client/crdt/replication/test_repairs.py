@@ -1,4 +1,4 @@
-"""On a link with pushes, a repair fetches what is missing, and little else."""
+"""A repair fetches what is missing, and little else."""
 
 from __future__ import annotations
 
@@ -24,8 +24,7 @@ class Pair:
         for side in (self.client, self.member):
             side.store.document("notes")
             side.add(LINK)
-            side.use_pushes(LINK)
-            side.begin(LINK, "notes", 1)
+            side.begin(LINK, "notes")
         self.exchange(1)
 
     def exchange(self, now_ms: int, *, has_room: bool = True) -> None:
@@ -43,7 +42,7 @@ def test_frequent_requests_do_not_keep_a_refused_edit_from_being_fetched_again()
     pair = Pair()
     operation = write(pair.client.store.find("notes"), "x")
     for now_ms in range(100, 8 * RETRY_MS, 100):
-        pair.client.begin(LINK, "notes", now_ms)
+        pair.client.begin(LINK, "notes")
         pair.exchange(now_ms, has_room=now_ms > 4 * RETRY_MS)
     assert pair.member.store.find("notes").has(operation)
 

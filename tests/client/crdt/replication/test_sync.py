@@ -14,7 +14,7 @@ from dwcp.crdt.replication.sync import (
     MESSAGE_BYTES,
     SyncState,
     generate,
-    is_equal,
+    has_all_of_peer,
     receive,
 )
 from dwcp.wire.documents.gossip import encode_gossip
@@ -91,9 +91,8 @@ def test_two_replicas_converge_and_stop_sending(common: int, left: int, right: i
     assert_equal(ann, bob)
     assert generate(ann, pair.states[0]) is None
     assert generate(bob, pair.states[1]) is None
-    assert all(
-        is_equal(replica, state) for replica, state in zip(pair.documents, pair.states, strict=True)
-    )
+    assert has_all_of_peer(ann, pair.states[0])
+    assert has_all_of_peer(bob, pair.states[1])
 
 
 def test_two_replicas_converge_in_three_messages() -> None:
@@ -105,16 +104,16 @@ def test_two_replicas_converge_in_three_messages() -> None:
     assert_equal(ann, bob)
 
 
-def test_a_change_is_pushed_at_once() -> None:
+def test_a_change_sends_nothing_until_the_peer_asks() -> None:
     ann, bob = branches(3, 0, 0)
     pair = Pair(ann, bob)
     pair.run()
     operation = typed(ann, 1)
-    message = pair.turn(0)
-    assert message is not None
-    assert message.operations == (operation,)
+    assert pair.turn(0) is None
+    pair.states[1].again()
+    pair.turn(1)
+    assert pair.turn(0).operations == (operation,)
     assert_equal(ann, bob)
-    assert pair.run() <= 5
 
 
 def test_what_a_peer_sent_is_not_sent_back() -> None:
@@ -123,8 +122,10 @@ def test_what_a_peer_sent_is_not_sent_back() -> None:
     pair.run()
     pair.sent.clear()
     typed(ann, 1)
+    pair.again()
     pair.run()
-    assert [len(message.operations) for side, message in pair.sent if side == 1] in ([], [0])
+    assert_equal(ann, bob)
+    assert not any(message.operations for side, message in pair.sent if side == 1)
 
 
 @pytest.mark.thorough
@@ -165,7 +166,7 @@ def test_a_receiver_is_silent_until_a_stream_ends() -> None:
             assert generate(bob, pair.states[1]) is None
     assert len(streamed) >= 3
     assert [message.summary is None for message in streamed][-2:] == [True, False]
-    assert generate(bob, pair.states[1]) is not None
+    assert has_all_of_peer(bob, pair.states[1])
 
 
 @pytest.mark.thorough
@@ -393,6 +394,7 @@ def test_a_summary_is_short_when_one_side_only_lags() -> None:
     pair = Pair(ann, bob)
     pair.run()
     typed(ann, 1)
+    pair.states[0].again()
     message = pair.turn(0)
     assert message is not None
     assert isinstance(message.summary, Summary)
