@@ -18,8 +18,6 @@ from dwcp.wire.signing import Signer
 from dwcp.wire.sites import Policy, rights_in, sites_of
 
 _KEY_PREFIX: Final = "documents/"
-_FORMER_KEYS_STAY_SINCE: Final = 2
-"""From this cluster version on, a rotation or a restore does not retire a key."""
 
 
 class EpochAuthors:
@@ -30,7 +28,6 @@ class EpochAuthors:
 
     def __init__(self, records: Iterable[EpochRecord]) -> None:
         self._newest = -1
-        self._cluster_version = 1
         self._epochs: list[int] = []
         """The epochs in which the clients or their rights changed."""
         self._clients: list[dict[bytes, tuple[str, ...]]] = []
@@ -39,7 +36,6 @@ class EpochAuthors:
         self._keys_by_name: dict[str, bytes] = {}
         self._rotations: dict[bytes, tuple[int, bytes]] = {}
         """For each rotated key, the epoch of its rotation and the key that replaced it."""
-        self._former_keys_stay_from: int | None = None
         self._names: dict[bytes, str] = {}
         self._sites: dict[bytes, str] = {}
         self.policy: Policy | None = None
@@ -66,11 +62,8 @@ class EpochAuthors:
             self._epochs.append(record.epoch)
         self._note_keys(record)
         self._newest = record.epoch
-        self._cluster_version = record.version
 
     def _note_keys(self, record: EpochRecord) -> None:
-        if self._former_keys_stay_from is None and record.version >= _FORMER_KEYS_STAY_SINCE:
-            self._former_keys_stay_from = record.epoch
         for client in record.clients:
             self._first_epochs.setdefault(client.key, record.epoch)
             former_key = self._keys_by_name.get(client.name, client.key)
@@ -85,8 +78,6 @@ class EpochAuthors:
         """
         if self.may_write(document, author, epoch):
             return False
-        if self._former_keys_stay_from is None or epoch < self._former_keys_stay_from:
-            return True
         is_from_backup = author not in self._first_epochs or self._first_epochs[author] > epoch
         if is_from_backup:
             return False
@@ -94,10 +85,6 @@ class EpochAuthors:
             return True
         rotation_epoch, next_key = self._rotations[author]
         return rotation_epoch > epoch or not self.may_write(document, next_key, epoch)
-
-    def cluster_version(self) -> int:
-        """The cluster version of the newest record."""
-        return self._cluster_version
 
     def may_write(self, document: str, author: bytes, epoch: int) -> bool | None:
         """Whether the author may write the document in this epoch; None if the epoch is unknown."""
@@ -164,7 +151,3 @@ class CurrentAuthors:
     def name_of(self, author: bytes) -> str:
         """See `EpochAuthors.name_of`."""
         return self._authors.name_of(author)
-
-    def cluster_version(self) -> int:
-        """See `EpochAuthors.cluster_version`."""
-        return self._authors.cluster_version()

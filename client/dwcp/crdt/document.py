@@ -49,7 +49,7 @@ from dwcp.crdt.pending_operations import PendingOperations
 from dwcp.crdt.transaction import Transaction
 from dwcp.crdt.values import BadValue, Value
 from dwcp.errors import NotExecuted
-from dwcp.wire.constants import CLUSTER_VERSION, MAX_HEADS
+from dwcp.wire.constants import MAX_HEADS
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.documents.frontiers import Frontier, image_digest
 from dwcp.wire.documents.operations import (
@@ -87,10 +87,6 @@ class Authors(Protocol):
 
     def name_of(self, author: bytes) -> str:
         """The name of the client that most recently had this public key, or "" if it is unknown."""
-        ...
-
-    def cluster_version(self) -> int:
-        """The cluster version of the newest known epoch. It decides how conflicts are ordered."""
         ...
 
 
@@ -162,9 +158,8 @@ class ImageInput:
     operations: tuple[Operation, ...]
 
     def image(self, *, forgets: bool = False) -> bytes:
-        """Compute the image. Raises OperationRefused.
+        """Compute the image, with the same bytes on all replicas. Raises OperationRefused.
 
-        All replicas that know of the same cluster version get the same bytes.
         With `forgets`, the image stops listing old sessions (coverage.py).
         """
         scratch = Document(self.name, self.rules)
@@ -172,18 +167,8 @@ class ImageInput:
 
     def agreed_image(self, frontier: Frontier) -> bytes | None:
         """Compute the image with the frontier's digest, or return None. Raises OperationRefused."""
-        # The bytes depend on the cluster version, which may have risen since the members voted.
-        # If none of them could compute the image any more, the document would never be compacted.
-        known_version = self.rules.authors.cluster_version()
-        other_versions = set(range(1, CLUSTER_VERSION + 1)) - {known_version}
-        for version in (known_version, *other_versions):
-            scratch = Document(self.name, self.rules)
-            image = scratch.build_image(
-                self.last, self.operations, forgets=frontier.forgets, cluster_version=version
-            )
-            if image_digest(image) == frontier.image:
-                return image
-        return None
+        image = self.image(forgets=frontier.forgets)
+        return image if image_digest(image) == frontier.image else None
 
 
 class _Unseen:
@@ -259,7 +244,7 @@ class Document:
         """The approximate memory use of the image, and of the operations on top of it."""
 
     def _empty_state(self) -> DocumentState:
-        orders = Orders(self.graph.order, self.graph.rank, self.rules.authors.cluster_version)
+        orders = Orders(self.graph.order, self.graph.rank)
         return DocumentState(orders)
 
     # reading
@@ -709,12 +694,7 @@ class Document:
         self.held = PendingOperations()
 
     def build_image(
-        self,
-        last: bytes | None,
-        operations: Iterable[Operation],
-        *,
-        forgets: bool = False,
-        cluster_version: int | None = None,
+        self, last: bytes | None, operations: Iterable[Operation], *, forgets: bool = False
     ) -> bytes:
         """Apply validated operations to the last image and return the resulting image."""
         self._image = last
@@ -731,9 +711,7 @@ class Document:
             for links in latest
             if self.rules.authors.is_retired(self.name, links.author, epoch)
         }
-        return encode_image(
-            self.graph, self._state, retired, forgets=forgets, cluster_version=cluster_version
-        )
+        return encode_image(self.graph, self._state, retired, forgets=forgets)
 
     @property
     def image(self) -> bytes | None:
@@ -784,9 +762,7 @@ class Document:
             self.graph = Graph()
             self._state = self._empty_state()
         else:
-            self.graph, self._state, self.image_bytes = decode_image(
-                self._image, self.rules.authors.cluster_version
-            )
+            self.graph, self._state, self.image_bytes = decode_image(self._image)
         queue = deque(operations.items())
         while queue:
             name, operation = queue.popleft()

@@ -65,7 +65,6 @@ class DocumentState:
 
     def __init__(self, orders: Orders, floor: int = 0) -> None:
         self.root = MapObject(orders)
-        self.cluster_version = orders.cluster_version
         self._floor = floor
 
     def view(self) -> Value:

@@ -47,11 +47,6 @@ from dwcp.wire.documents.frontiers import compress_image, decompress_image
 from dwcp.wire.documents.operations import Add, Discard, Edit, Insert, Kind
 from dwcp.wire.signing import Count
 
-_FIRST_INCREMENTS_SINCE: Final = 2
-"""From this cluster version on, a sum leaves out its first increment (seen_increments.py)."""
-_FEW_REPLACED_SINCE: Final = 2
-"""From this version on, REPLACED_BYTES applies. Before, a first compaction freed little."""
-
 # Estimates of memory.
 _ROW_BYTES: Final = 160  # a row of the table
 _ENTRY_BYTES: Final = 400  # a row's hash, or a value in a set
@@ -99,21 +94,15 @@ _decode: Callable[[bytes], Image] = canonical_decoder_of(Image)
 
 
 def encode_image(
-    graph: Graph,
-    state: DocumentState,
-    retired: Container[bytes] = (),
-    *,
-    forgets: bool = False,
-    cluster_version: int | None = None,
+    graph: Graph, state: DocumentState, retired: Container[bytes] = (), *, forgets: bool = False
 ) -> bytes:
     """Encode the document's current state as the next image.
 
-    `retired` and `forgets` are explained in `Coverage.extended`. The default for `cluster_version`
-    is the newest that this replica knows of.
+    `retired` and `forgets` are explained in `Coverage.extended`.
     """
     dots = map(graph.dot, range(graph.floor, len(graph)))
     coverage = graph.coverage.extended(dots, retired, forgets=forgets)
-    pruner = _Pruner(graph, coverage, cluster_version or state.cluster_version())
+    pruner = _Pruner(graph, coverage)
     root = pruner.image(state.root)
     heads = sorted(graph.heads)[-MAX_HEADS:]
     hashed = {*heads, *graph.latest_of_all(), *pruner.writers}
@@ -124,24 +113,22 @@ def encode_image(
     return compress_image(msgspec.msgpack.encode(image))
 
 
-def decode_image(
-    data: bytes, cluster_version: Callable[[], int]
-) -> tuple[Graph, DocumentState, int]:
+def decode_image(data: bytes) -> tuple[Graph, DocumentState, int]:
     """Decode an image, and estimate its memory use in bytes. Raises msgspec.DecodeError."""
     try:
-        return _load(decompress_image(data), cluster_version)
+        return _load(decompress_image(data))
     except (ValueError, IndexError, OverflowError, RecursionError) as error:
         raise msgspec.DecodeError(f"the image is not valid: {error}") from None
 
 
-def _load(encoded: bytes, cluster_version: Callable[[], int]) -> tuple[Graph, DocumentState, int]:
+def _load(encoded: bytes) -> tuple[Graph, DocumentState, int]:
     image = _decode(encoded)
     size_bytes = 2 * len(encoded) + _size_bytes(image.root, MAX_DEPTH)
     size_bytes += _ROW_BYTES * len(image.table.stamp) + _ENTRY_BYTES * len(image.table.hashes)
     if size_bytes > MEMORY_BYTES_MAX:
         raise ValueError(f"it would take more than {MEMORY_BYTES_MAX} bytes of memory")
     graph = Graph.of(image.table, image.frontier)
-    state = DocumentState(Orders(graph.order, graph.rank, cluster_version), graph.floor)
+    state = DocumentState(Orders(graph.order, graph.rank), graph.floor)
     _fill(state.root, image.root)
     return graph, state, size_bytes
 
@@ -227,9 +214,7 @@ def _value_bytes(value: object) -> int:
 class _Pruner:
     """Makes the images of objects, and leaves out the details of old operations."""
 
-    def __init__(self, graph: Graph, coverage: Coverage, cluster_version: int) -> None:
-        self._keeps_few_replaced = cluster_version >= _FEW_REPLACED_SINCE
-        self._keeps_first_increments = cluster_version >= _FIRST_INCREMENTS_SINCE
+    def __init__(self, graph: Graph, coverage: Coverage) -> None:
         self._graph = graph
         self._coverage = coverage
         self.writers: set[int] = set()
@@ -293,7 +278,7 @@ class _Pruner:
         for number, amount in sorted(counter.contributions()):
             group = self._group(number)
             first = first_of_group.setdefault(group, number)
-            if self._keeps_first_increments and number == first:
+            if number == first:  # seen_increments.py says why it stays apart from the sum
                 group = number
             _, total = sums.get(group, (0, 0))
             sums[group] = number, total + amount
@@ -319,7 +304,7 @@ class _Pruner:
                 recent.update(over & history.keys(), (number,))
         replaced_bytes = 0
         for number in sorted(recent - kept, reverse=True):
-            if self._keeps_few_replaced and replaced_bytes >= REPLACED_BYTES:
+            if replaced_bytes >= REPLACED_BYTES:
                 break
             value, _ = history[number]
             replaced_bytes += len(msgspec.msgpack.encode(value))

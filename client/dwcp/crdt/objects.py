@@ -43,9 +43,6 @@ from dwcp.crdt.values import Value, canonical, plain
 from dwcp.wire.constants import BASE_VALUES_MAX
 from dwcp.wire.documents.operations import Add, Discard, Edit, Kind, Remove
 
-_TIMESTAMPS_DECIDE_SINCE: Final = 2
-"""From this cluster version on, the concurrent write with the latest timestamp is the last."""
-
 Orderer = Callable[[int], Any]
 """Maps an operation's local number to its position in the total order."""
 
@@ -55,13 +52,11 @@ class Orders:
     """Two ways to sort operations.
 
     `order` puts each operation after its predecessors. `rank` sorts insertions at the same place in
-    a text. `cluster_version` returns the newest version that this replica knows of. Replicas learn
-    of a version at different times, so it may affect what they show, but never how they merge.
+    a text.
     """
 
     order: Orderer
     rank: Ranker
-    cluster_version: Callable[[], int]
 
 
 def _save_entry(undo: ExitStack, table: dict[Any, Any], key: object) -> None:
@@ -212,19 +207,12 @@ class Register(Object):
         # key yet.
         if len(self.writes) == 1:
             return list(self.writes.items())
-        orders = {number: self._orders.order(number) for number in self.writes}
-        highest = {author: lamport for lamport, author, _, _ in sorted(orders.values())}
-        timestamps_decide = self._orders.cluster_version() >= _TIMESTAMPS_DECIDE_SINCE
 
         def position(write: tuple[int, Value]) -> tuple[object, ...]:
             number, _ = write
-            order = orders[number]
-            _, author, dot, _ = order
-            if timestamps_decide:
-                return stamp_of(dot), order
-            # Show what members of 0.2.0 show. They sort the authors by their highest Lamport time,
-            # and use timestamps only among the writes of one author.
-            return highest[author], author, stamp_of(dot), order
+            order = self._orders.order(number)
+            _, _, dot, _ = order
+            return stamp_of(dot), order
 
         return sorted(self.writes.items(), key=position)
 

@@ -8,8 +8,8 @@ The amount must not be subtracted if another removal has dropped these increment
 image keeps each session's first remaining increment apart from the sum, and the removal names it.
 If the image has another first increment, the removal leaves the sum alone.
 
-Clients of 0.2.0 refuse unknown kinds of edits. The statement therefore travels as a `Discard` in
-front of the `Remove`. They skip it, like every edit of a key that the same operation then removes.
+The statement travels as a `Discard` in front of the `Remove`. It changes no set, because replicas
+skip every edit of a key that the same operation then removes.
 """
 
 from __future__ import annotations

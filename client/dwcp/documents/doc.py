@@ -384,7 +384,7 @@ class Doc:
             {'body': 'Hello'}
         """
         event = self._synchronizer.listen(self.name)
-        seen: tuple[tuple[bytes, ...], int, int] | None = None
+        seen: tuple[tuple[bytes, ...], int] | None = None
         strategies = self._synchronizer.resolutions.strategies
         shown: Value = None
         try:
@@ -395,9 +395,7 @@ class Doc:
                 # A compaction replaces old edits with a snapshot, and keeps the same heads. It can
                 # still change the content: text that arrived very late may end up at a different
                 # position. So a compaction also counts as a new version.
-                # So does a new cluster version, which can change the winner of a conflict.
-                cluster_version = self.document.rules.authors.cluster_version()
-                version = (heads, self.document.compactions, cluster_version)
+                version = (heads, self.document.compactions)
                 has_new_strategies = strategies is not self._synchronizer.resolutions.strategies
                 strategies = self._synchronizer.resolutions.strategies
                 if version != seen or (has_new_strategies and self.view() != shown):

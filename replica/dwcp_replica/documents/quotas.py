@@ -49,13 +49,12 @@ FULL: Final = (
 )
 
 
-def share_bytes(quota_bytes: int, cluster_version: int) -> int:
+def share_bytes(quota_bytes: int) -> int:
     """Compute the share, which limits the sum of `Document.size_bytes` over all documents."""
     # The documents must also fit on disk, in a SQLite file. A value counts twice in `size_bytes`,
     # but is saved only once. So at 150% of the share, half of the file's space remains for SQLite's
-    # overhead and WAL. Members of 0.2.0 allow half as much, and all must use the same limit.
-    thirds = 1 if cluster_version == 1 else 2
-    return min(thirds * documents_file_bytes(quota_bytes) // 3, SHARE_BYTES_MAX)
+    # overhead and WAL.
+    return min(2 * documents_file_bytes(quota_bytes) // 3, SHARE_BYTES_MAX)
 
 
 class Quotas:

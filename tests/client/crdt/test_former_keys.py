@@ -19,10 +19,10 @@ from support.crdt.people import GENESIS, VERIFIER, signers
 KEYS = signers(3)
 
 
-def rotations(version: int = 2) -> list[EpochRecord]:
+def rotations() -> list[EpochRecord]:
     """In epoch n, the client has the key `KEYS[n]`."""
     client = ClientIdentity("app", KEYS[0].public_key, ALL_RIGHTS)
-    records = [replace(Members().genesis, clients=(client,), version=version)]
+    records = [replace(Members().genesis, clients=(client,))]
     for key in KEYS[1:]:
         records.append(with_client(records[-1], "app", key=key.public_key))
     return records
@@ -63,13 +63,12 @@ def test_an_offline_edit_outlasts_a_new_key_and_compactions(is_restored: bool) -
     assert member.view() == {"count": 5}
 
 
-@pytest.mark.parametrize(("version", "first_epoch"), [(1, 1), (2, 2)])
-def test_later_records_do_not_change_when_a_key_retires(version: int, first_epoch: int) -> None:
-    records = rotations(version)
+def test_later_records_do_not_change_when_a_key_retires() -> None:
+    records = rotations()
     for epoch in range(len(records)):
         for known in (records[: epoch + 1], records):
             is_retired = EpochAuthors(known).is_retired("notes", KEYS[0].public_key, epoch)
-            assert is_retired == (epoch >= first_epoch)
+            assert is_retired == (epoch >= 2)
 
 
 def test_all_keys_of_a_revoked_client_retire() -> None:

@@ -11,7 +11,7 @@ from dwcp.crdt import Document, Operation
 from dwcp.crdt.resign import resign
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.documents.operations import decode_operation_body
-from support.crdt.people import Members, document, signers
+from support.crdt.people import document, signers
 
 DEVICE, ANN, BOB = signers(3)
 BEATS = ("host", "beats")
@@ -90,16 +90,6 @@ def test_increments_that_another_reset_has_dropped_are_not_subtracted_again() ->
     compact(member)
     member.receive(late)
     assert member.view() == {"host": {"beats": 3}}
-
-
-def test_cluster_version_1_merges_as_release_0_2_0_does() -> None:
-    member = document(members=Members(version=1))
-    count(member, 500, 500)
-    reset = offline_reset(member, ANN)
-    count(member, 1)
-    compact(member)
-    member.receive(reset)
-    assert member.view() == {"host": {"beats": 1001}}
 
 
 @pytest.mark.parametrize("value", [None, "x", ["pn-counter", "not base64", 1, 1], [1, 2, 3, 4]])

@@ -41,7 +41,7 @@ def test_each_entry_has_its_recorded_results_and_digest(path: Path) -> None:
 def test_the_edits_of_a_document_give_the_recorded_images(version: int) -> None:
     path = FOLDER / str(version) / images.FILE_NAME
     edits = msgpack.decode(path.read_bytes(), type=images.Edits)
-    assert list(images.replay(edits.rounds, version)) == edits.expected
+    assert list(images.replay(edits.rounds)) == edits.expected
 
 
 def test_the_logs_have_every_operation_result_and_reason() -> None:

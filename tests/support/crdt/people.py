@@ -9,7 +9,6 @@ from functools import cache
 from dwcp.crdt import Document, Rules
 from dwcp.crdt.coverage import dot_of
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
-from dwcp.wire.constants import CLUSTER_VERSION
 from dwcp.wire.documents.operations import Operation, decode_operation_header
 
 GENESIS = b"g" * 32
@@ -28,7 +27,6 @@ class Members:
 
     newest: int = 0
     barred: dict[int, set[bytes]] = field(default_factory=dict)
-    version: int = CLUSTER_VERSION
 
     def may_write(self, document: str, author: bytes, epoch: int) -> bool | None:
         if epoch > self.newest:
@@ -40,9 +38,6 @@ class Members:
 
     def name_of(self, author: bytes) -> str:
         return author.hex()
-
-    def cluster_version(self) -> int:
-        return self.version
 
 
 VERIFIER = Ed25519Verifier()

@@ -9,7 +9,6 @@ from msgspec.structs import replace
 
 from dwcp.crdt import Document, Operation, Rules
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
-from dwcp.wire.constants import CLUSTER_VERSION
 from dwcp.wire.records import EpochRecord, Settings
 from dwcp.wire.rights import ALL_RIGHTS, ClientRights
 from dwcp.wire.signing import ZERO_HASH
@@ -77,9 +76,6 @@ class _Anybody:
 
     def name_of(self, author: bytes) -> str:
         return author.hex()
-
-    def cluster_version(self) -> int:
-        return CLUSTER_VERSION
 
 
 def unchecked(genesis: EpochRecord, name: str = "all/notes") -> Document:

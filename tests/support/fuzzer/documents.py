@@ -195,7 +195,7 @@ class _Round:
             before = document.view()
             waiting = len(document.held)
             document.collect(document.heads)
-            _, state, _ = decode_image(document.image, self.rules.authors.cluster_version)
+            _, state, _ = decode_image(document.image)
             assert state.view() == before, "an image keeps the content"
             # Waiting operations are applied if the image covers the predecessor that they lack.
             assert document.view() == before or len(document.held) < waiting

@@ -9,11 +9,10 @@ from typing import Final
 
 from msgspec import Struct, msgpack
 
-from dwcp.wire.constants import CLUSTER_VERSION
 from dwcp.wire.documents.frontiers import image_digest
 from dwcp.wire.documents.operations import Operation
 from support.crdt.histories import random_edit
-from support.crdt.people import Members, document, signers
+from support.crdt.people import document, signers
 
 FILE_NAME: Final = "images.msgpack"
 
@@ -25,8 +24,8 @@ class Edits(Struct, frozen=True):
     expected: list[tuple[bytes, bytes]]
 
 
-def replay(rounds: Iterable[list[Operation]], version: int) -> Iterator[tuple[bytes, bytes]]:
-    member = document(members=Members(version=version))
+def replay(rounds: Iterable[list[Operation]]) -> Iterator[tuple[bytes, bytes]]:
+    member = document()
     for number, operations in enumerate(rounds, 1):
         for operation in operations:
             assert member.receive(operation).outcome == "applied"
@@ -49,4 +48,4 @@ def record(path: Path) -> None:
         for replica in replicas:
             for operation in rounds[-1]:
                 replica.receive(operation)
-    path.write_bytes(msgpack.encode(Edits(rounds, list(replay(rounds, CLUSTER_VERSION)))))
+    path.write_bytes(msgpack.encode(Edits(rounds, list(replay(rounds)))))

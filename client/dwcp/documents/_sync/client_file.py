@@ -6,7 +6,7 @@ and the `Synchronizer` saves them in batches on another thread.
 
 A client's file has one more table than a member's. `cluster_facts` holds what the client has
 learned from the cluster, and needs when it starts offline: the epoch records and the conflict
-strategies. Release 0.2.0 ignores this table.
+strategies.
 """
 
 from __future__ import annotations

@@ -236,7 +236,7 @@ class Synchronizer:
             self._authors.add(record)
         for document in list(self.store):
             self._retry_held(document.name)
-            self._changed(document.name)  # the cluster version may have risen
+            self._changed(document.name)  # our right to write it may have changed
         for name, tracked in self._tracked.items():
             outbox = tracked.outbox
             if outbox.voters.epoch != records.current.epoch:

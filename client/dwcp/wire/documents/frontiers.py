@@ -60,7 +60,7 @@ class FrontierVote(Struct, frozen=True, array_like=True, tag="frontier_vote"):
 
 
 class FrontierVoteBatch(Struct, frozen=True, array_like=True, tag="frontier_votes"):
-    """Several votes, each as (document, frontier). From cluster version 2 on, members send these.
+    """Several votes, each as (document, frontier). Members send only these.
 
     A log entry holds only one request of each member, so single votes cannot keep up with a fleet.
     """

@@ -40,9 +40,8 @@ from dwcp.crdt import Document, OperationRefused
 from dwcp.documents.fetch_image import ImageFetcher, compute_image
 from dwcp.documents.file import Marks
 from dwcp.wire.constants import FRONTIER_BATCH_MAX, FRONTIER_VOTES_MAX
-from dwcp.wire.documents.frontiers import Frontier, FrontierVote, FrontierVoteBatch, image_digest
+from dwcp.wire.documents.frontiers import Frontier, FrontierVoteBatch, image_digest
 from dwcp.wire.envelope import Envelope
-from dwcp.wire.operations import ADDED_IN
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.documents import compaction
 from dwcp_replica.node.documents.job_queue import TURN_S
@@ -258,7 +257,6 @@ class FrontierVoter:
         self._closed: set[str] = set()
         """The documents that must wait for the next round: just compacted, or without an image."""
         self._retention_s = compaction.RETENTION_S
-        self._cluster_version = documents.authors.cluster_version()
         self._counter = 0
         self._own = Votes(0, ())
         """Our votes in the store."""
@@ -318,10 +316,6 @@ class FrontierVoter:
             self._in_flight.clear()  # no vote has arrived for a whole round, so they may be lost
         self._stamp_at_round = self._own.stamp_ms
         self._backlog = deque(await self._scan(now_s))
-        version = self._documents.authors.cluster_version()
-        if version != self._cluster_version:
-            self._cluster_version = version
-            self._attempts.clear()  # their digests may differ from those that others compute now
         earlier = self._attempts
         self._attempts = {}
         self._choose(earlier, now_s)
@@ -470,12 +464,8 @@ class FrontierVoter:
     def send_vote(self, document: str, frontier: Frontier) -> None:
         """Send a vote to the log, with the next batch. If it is lost, a later round repeats it."""
         self._unsent.append((document, frontier))
-        if len(self._unsent) == FRONTIER_BATCH_MAX or not self._has_batches:
+        if len(self._unsent) == FRONTIER_BATCH_MAX:
             self._send_batch()
-
-    @property
-    def _has_batches(self) -> bool:
-        return self._cluster_version >= ADDED_IN[FrontierVoteBatch]
 
     def _send_batch(self) -> None:
         if not self._unsent:
@@ -484,11 +474,7 @@ class FrontierVoter:
         self._unsent.clear()
         self._counter += 1
         self._in_flight[self._counter] = votes
-        request = (
-            FrontierVoteBatch(self._counter, votes)
-            if self._has_batches
-            else FrontierVote(self._counter, *votes[0])
-        )
+        request = FrontierVoteBatch(self._counter, votes)
         self._submit(member_envelope(self._genesis, self._documents.signer, request))
 
     # --- installing agreed images ---------------------------------------------------------------

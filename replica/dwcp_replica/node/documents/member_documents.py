@@ -181,7 +181,7 @@ class MemberDocuments:
         self._record = record
         if self.authors.policy is not None and not isinstance(self.quotas, SiteQuotas):
             self.quotas = SiteQuotas(self.store, self.authors)
-        self.quotas.share_bytes = max(1, share_bytes(record.settings.quota_bytes, record.version))
+        self.quotas.share_bytes = max(1, share_bytes(record.settings.quota_bytes))
         self.views.enter(record)
         keys = [member.identity for member in record.members]
         self._voters = Voters(record.epoch, scope_of(self.genesis, record), keys)

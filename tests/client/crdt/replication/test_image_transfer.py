@@ -13,7 +13,7 @@ from dwcp.documents import fetch_image
 from dwcp.wire.documents.frontiers import Frontier, image_digest
 from dwcp.wire.documents.gossip import IMAGE_PART_BYTES, ImagePart, ImageRequest
 from support.crdt.histories import history, merged
-from support.crdt.people import Members, document, signers
+from support.crdt.people import document, signers
 
 IMAGE = Random(1).randbytes(3 * IMAGE_PART_BYTES + 5)
 DIGEST = image_digest(IMAGE)
@@ -109,20 +109,11 @@ async def test_a_slow_link_carries_the_image_once() -> None:
     assert len(asked) == 4 + 3
 
 
-@pytest.mark.parametrize(("voted_in", "known_version"), [(1, 2), (2, 1)])
-async def test_an_image_of_another_cluster_version_needs_no_source(
-    voted_in: int, known_version: int
-) -> None:
-    """If the version rises between the votes and the installation, no member has the image."""
-    members = Members(version=voted_in)
-    notes = document(members=members)
-    for letter in "abcd":
-        with notes.edit(signers(1)[0], epoch=0) as edit:
-            edit.set("status", letter * 2000)
+async def test_a_replica_with_all_edits_computes_the_image_without_a_source() -> None:
+    notes = document()
+    with notes.edit(signers(1)[0], epoch=0) as edit:
+        edit.set("status", "up")
     agreed = notes.image_input(notes.heads).image()
-    members.version = known_version
-    assert notes.image_input(notes.heads).image() != agreed
-
-    frontier = Frontier(notes.heads, image_digest(agreed), 1)
     fetcher = fetch_image.ImageFetcher(lambda _source, _ask: None)
-    assert await fetcher.obtain((), notes, frontier) == agreed
+    assert await fetcher.obtain((), notes, Frontier(notes.heads, image_digest(agreed), 1)) == agreed
+    assert await fetcher.obtain((), notes, Frontier(notes.heads, DIGEST, 1)) is None

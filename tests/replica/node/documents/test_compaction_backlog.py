@@ -7,7 +7,6 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 
 import pytest
-from msgspec.structs import replace
 
 from dwcp.wire.documents.frontiers import Frontier, FrontierVote, FrontierVoteBatch
 from dwcp.wire.envelope import Envelope, decode_body
@@ -86,11 +85,8 @@ class Voters:
     def submit(self, envelope: Envelope) -> None:
         (vote,) = decode_body(envelope.body).operations
         self.request_count += 1
-        if isinstance(vote, FrontierVoteBatch):
-            self.sent += [FrontierVote(vote.stamp_ms, *cast) for cast in vote.votes]
-        else:
-            assert isinstance(vote, FrontierVote)
-            self.sent.append(vote)
+        assert isinstance(vote, FrontierVoteBatch)
+        self.sent += [FrontierVote(vote.stamp_ms, *cast) for cast in vote.votes]
         if self.is_log_running:
             self.table.vote(envelope.client, vote, KEYS.genesis)
 
@@ -128,9 +124,7 @@ async def test_one_round_clears_the_backlog_with_one_vote_per_member_and_documen
         assert [document.compactions for document in saved] == [1] * 80
 
 
-async def test_from_cluster_version_2_on_one_request_holds_many_votes(cluster: Voters) -> None:
-    for me, member in enumerate(cluster.members):
-        member.enter(replace(KEYS.genesis, epoch=1, version=2), me, KEYS.signers[me])
+async def test_one_request_holds_many_votes(cluster: Voters) -> None:
     for number in range(80):
         cluster.add(f"host/{number}")
     await cluster.round()
@@ -154,22 +148,7 @@ async def test_voting_ends_when_nothing_more_can_be_freed(cluster: Voters) -> No
     assert [vote.frontier.number for vote in cluster.sent] == [1, 1, 1, 2, 2, 2]
 
 
-async def test_few_votes_wait_for_a_stopped_log_and_lost_ones_are_repeated(cluster: Voters) -> None:
-    for me, member in enumerate(cluster.members):
-        member.enter(replace(KEYS.genesis, epoch=1, version=1), me, KEYS.signers[me])
-    for number in range(20):
-        cluster.add(f"host/{number}")
-    cluster.is_log_running = False
-    await cluster.round()
-    assert len(cluster.sent) == 3 * REQUESTS_IN_FLIGHT
-    cluster.is_log_running = True
-    await cluster.round()
-    assert {frontier.number for _, frontier in cluster.table.all()} == {1}
-
-
 async def test_a_lost_batch_of_votes_is_repeated(cluster: Voters) -> None:
-    for me, member in enumerate(cluster.members):
-        member.enter(replace(KEYS.genesis, epoch=1, version=2), me, KEYS.signers[me])
     for number in range(5):
         cluster.add(f"host/{number}")
     cluster.is_log_running = False
@@ -264,7 +243,7 @@ async def test_hosts_that_overwrite_their_status_do_not_fill_the_share(cluster: 
         host.incarnation = cluster.table.registry().incarnation
         hosts.append(host)
     for member in cluster.members:
-        member.quotas.share_bytes = share_bytes(32 * 2**20, cluster_version=1)
+        member.quotas.share_bytes = share_bytes(16 * 2**20)
     for report in range(11):
         for host in hosts:
             with host.edit(KEYS.client, 0) as edit:
