@@ -28,7 +28,7 @@ from compare.regions_page import DWCP, ETCD, OPERATIONS
 from compare.systems import READY_S, Cluster, check_no_advice, etcd_command
 from support.cli.continents import sites_on
 from support.cli.internet import internet
-from support.cli.sites import agree, policy_of, wait_for_newest_version
+from support.cli.sites import agree, policy_of
 from support.peers.build import ensure
 from support.replica.authority import Authority
 
@@ -118,7 +118,6 @@ class DwcpSites(Deployment):
         self._sites = stack.enter_context(sites_on(self.network, self._directory, names))
         prefixes = [{"prefix": PREFIX, "quota": "64Mi", "write": names}]
         agree(self._sites, policy_of(self._sites, prefixes=prefixes))
-        wait_for_newest_version(self._sites)
         self._move_leader()
         for region, site in zip(REGIONS, self._sites, strict=True):
             files = self._authority.issue(region, self._hosts[region].ip)

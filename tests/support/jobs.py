@@ -18,6 +18,7 @@ JOBS = {
     "slow": {
         "main": [
             "cli/cluster/test_sites.py::test_four_sites_found_a_cluster",
+            "cli/cluster/test_sites.py::test_new_sites_follow_the_newest_rules",
             "client/documents/test_agreed_strategies.py::test_members_and_clients_apply",
             "client/documents/test_resolvers.py",
             "client/documents/test_strategies.py",

@@ -39,7 +39,6 @@ from dwcp.wire.records import (
     Name,
     Settings,
     decode_settings,
-    settings_problem,
     start_hash,
 )
 from dwcp.wire.rights import (
@@ -335,19 +334,11 @@ def client_claim(site: str, name: str) -> bytes:
 
 
 def founding_record(
-    cluster: str, policy: Policy, lists: Sequence[SiteList], version_min: int = 1
+    cluster: str, policy: Policy, lists: Sequence[SiteList], version: int = CLUSTER_VERSION
 ) -> EpochRecord:
-    """Build the genesis from a valid policy. `lists` must be sorted like the policy's sites.
-
-    The genesis gets the oldest possible cluster version, so that sites with different releases
-    build the same record. `version_min` is the version of the backup that they restore, if any.
-    """
+    """Build the genesis from a valid policy. `lists` must be sorted like the policy's sites."""
     fields = Sites(policy, tuple(lists)).record_fields()
     cluster_id = digest("sites", fields["encoded_sites"])[:CLUSTER_ID_BYTES]
-    versions = range(1, CLUSTER_VERSION + 1)
-    oldest_version = min(
-        version for version in versions if not settings_problem(policy.encoded_settings, version)
-    )
     return EpochRecord(
         cluster_id=cluster_id,
         cluster=cluster,
@@ -359,6 +350,6 @@ def founding_record(
         start_hash=start_hash(cluster_id),
         leader=0,
         previous=policy.origin or ZERO_HASH,
-        version=max(oldest_version, version_min),
+        version=version,
         **fields,
     )

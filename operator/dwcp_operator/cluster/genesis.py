@@ -12,7 +12,7 @@ because the operator can ask for them again.
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 
@@ -20,7 +20,7 @@ import msgspec
 
 from dwcp.directory import EPOCHS_FILE, GENESIS_FILE
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
-from dwcp.wire.constants import CLUSTER_VERSION
+from dwcp.wire.constants import CLUSTER_VERSION, CLUSTER_VERSION_MIN
 from dwcp.wire.epoch_chain import RecordChain, read_records, records_file
 from dwcp.wire.records import (
     ClientIdentity,
@@ -58,8 +58,8 @@ class Genesis:
         """The epoch records that were verified so far."""
         self.origin: Origin | None = None
         """A verified description of the backup, if the cluster is restored from a backup."""
-        self.version_min = 1
-        """The cluster version of that backup. A new genesis must not have a lower one."""
+        self.version_min = CLUSTER_VERSION_MIN
+        """The lowest cluster version that a new genesis may have: that of its backup, if any."""
         self.published = False
         """True when clients can read the fully signed genesis."""
         self._site: Standing | None = None
@@ -269,9 +269,7 @@ class Genesis:
         spec = cluster.spec
         cluster_id = bytes.fromhex(self._platform.state.cluster_id)
         members = (member_of(identities[name], self._platform) for name in cluster.member_names)
-        version = min(
-            CLUSTER_VERSION, *(identity.cluster_version for identity in identities.values())
-        )
+        version = highest_version(identities.values())
         if version < self.version_min:
             raise ActionError(
                 f"the backup has cluster version {self.version_min}, but the operator or a member "
@@ -380,6 +378,11 @@ class Genesis:
         if any(not member.name.startswith(f"{metadata.name}-") for member in record.members):
             return "its members are different"
         return None
+
+
+def highest_version(identities: Iterable[Identity]) -> int:
+    """The highest cluster version that this operator and all these replicas support."""
+    return min([CLUSTER_VERSION, *(identity.cluster_version for identity in identities)])
 
 
 def is_revoked(chain: RecordChain, key: bytes) -> bool:

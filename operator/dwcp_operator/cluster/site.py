@@ -34,7 +34,14 @@ from dwcp.identity import Ed25519Verifier
 from dwcp.net.http import open_session
 from dwcp.net.member_client import MemberError
 from dwcp.wire.constants import VALID_MS
-from dwcp.wire.records import NO_ADMIN, AdminChange, Member, SignedGenesis, check_genesis
+from dwcp.wire.records import (
+    NO_ADMIN,
+    AdminChange,
+    EpochRecord,
+    Member,
+    SignedGenesis,
+    check_genesis,
+)
 from dwcp.wire.signing import SIGNATURE_BYTES, ZERO_HASH
 from dwcp.wire.sites import (
     Approval,
@@ -47,7 +54,7 @@ from dwcp.wire.sites import (
     sites_of,
 )
 from dwcp.wire.status import plain
-from dwcp_operator.cluster.genesis import Genesis, member_of
+from dwcp_operator.cluster.genesis import Genesis, highest_version, member_of
 from dwcp_operator.cluster.keys import Keyring
 from dwcp_operator.cluster.observer import Observer
 from dwcp_operator.cluster.other_sites import OtherSites
@@ -226,12 +233,7 @@ class SiteAgent:
             # started with that machine. Otherwise a mistyped name could end up in the genesis.
             if policy.settings.machine and not all(up):
                 return replace(notice, obstacle=LACKS_CODE)
-            proposal = notices.proposal(self._genesis.version_min)
-            origin = self._genesis.origin
-            origin_hash = origin.hash() if origin else None
-            if proposal and policy.origin != origin_hash:
-                return replace(notice, obstacle="it has not verified the backup in the policy")
-            return replace(notice, genesis=proposal.hash() if proposal else None)
+            return self._with_proposal(notices, notice, policy)
         if not (standing.record and standing.is_founded and (standing.listed or standing.is_admin)):
             return notice
         own = self._observer.replicas()
@@ -256,6 +258,21 @@ class SiteAgent:
             expires_ms=notices.clock_ms + VALID_MS,
         )
         return replace(notice, approval=approval.signed(standing.genesis, key))
+
+    def _with_proposal(self, notices: Notices, notice: Notice, policy: Policy) -> Notice:
+        proposal = self._proposal(notices)
+        if proposal is None:
+            return notice
+        origin = self._genesis.origin
+        origin_hash = origin.hash() if origin else None
+        if policy.origin != origin_hash:
+            return replace(notice, obstacle="it has not verified the backup in the policy")
+        if obstacle := notices.version_obstacle(proposal, self._genesis.version_min):
+            return replace(notice, obstacle=plain(obstacle))
+        return replace(notice, genesis=proposal.hash())
+
+    def _proposal(self, notices: Notices) -> EpochRecord | None:
+        return notices.proposal(highest_version(self._observer.identities.values()))
 
     async def _members(self, standing: Standing, names: tuple[str, ...]) -> tuple[SiteMember, ...]:
         """Build an entry of this site's list for each replica in `names`.
@@ -403,11 +420,8 @@ class SiteAgent:
             return
         # A member signs only one genesis in its life. So wait until all sites propose the same
         # genesis. Until then, a site may still change its list.
-        record = notices.proposal(self._genesis.version_min)
-        all_notices = map(notices.of, notices.standing.everybody)
-        if record is None or not all(
-            notice and notice.genesis == record.hash() for notice in all_notices
-        ):
+        record = self._proposal(notices)
+        if record is None or len(notices.proposers(record)) < len(notices.standing.everybody):
             return
         unsigned = (b"",) * len(record.members)
         await self._genesis.share(SignedGenesis(record, _UNSIGNED, unsigned, self._genesis.origin))

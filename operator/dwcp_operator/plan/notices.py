@@ -18,10 +18,10 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from dwcp.wire.constants import VALID_MS
+from dwcp.wire.constants import CLUSTER_VERSION, VALID_MS
 from dwcp.wire.epoch_chain import CertifiedRecord
 from dwcp.wire.quorum import faults, quorum
-from dwcp.wire.records import EpochRecord
+from dwcp.wire.records import EpochRecord, settings_problem
 from dwcp.wire.signing import ZERO_HASH, Verifier
 from dwcp.wire.sites import Approval, Policy, Site, SiteList, Sites, founding_record
 from dwcp_operator.plan.differences import differences
@@ -140,15 +140,47 @@ class Notices:
         lists = tuple(notice.listed for notice in notices if notice and notice.listed)
         return lists if len(lists) == len(notices) and not any(self.obstacles()) else None
 
-    def proposal(self, version_min: int = 1) -> EpochRecord | None:
-        """The genesis of a new cluster, computed from the lists of all sites."""
+    def proposal(self, supported: int = CLUSTER_VERSION) -> EpochRecord | None:
+        """The genesis of a new cluster, with the highest cluster version that all sites support.
+
+        `supported` is the highest version of our own operator and members. A notice has no field
+        for it, but it has the hash of the genesis that the site proposes. So each site begins with
+        its highest version, and goes down to any lower one whose hash it finds in a notice.
+        """
         policy = self.standing.pending
         lists = self.lists()
         if policy is None or lists is None or not is_founding(policy):
             return None
         if site_rules.keys_problem(Sites(policy, lists)):
             return None
-        return founding_record(self.standing.cluster, policy, lists, version_min)
+        for version in range(1, supported):
+            record = founding_record(self.standing.cluster, policy, lists, version)
+            if self.proposers(record):
+                return record
+        return founding_record(self.standing.cluster, policy, lists, supported)
+
+    def proposers(self, genesis: EpochRecord) -> list[str]:
+        """The names of the sites that propose this genesis."""
+        names = []
+        for site in self.standing.everybody:
+            notice = self.of(site)
+            if notice is not None and notice.genesis == genesis.hash():
+                names.append(site.name)
+        return names
+
+    def version_obstacle(self, proposal: EpochRecord, version_min: int) -> str | None:
+        """Say who must update if the proposal's cluster version is too low. Otherwise None.
+
+        `version_min` is the lowest version that our release and the restored backup allow.
+        """
+        fits_settings = settings_problem(proposal.encoded_settings, proposal.version) is None
+        if proposal.version >= version_min and fits_settings:
+            return None
+        outdated = ", ".join(self.proposers(proposal)) or self.standing.name
+        return (
+            f"{outdated} would start the cluster with cluster version {proposal.version}, which is "
+            "too old: update DWCP there"
+        )
 
     def anchor(self) -> tuple[bytes, bytes, list[str]] | None:
         """Identify the cluster to join, if enough sites vouch for it.

@@ -14,8 +14,20 @@ import psutil
 import pytest
 
 from dwcp.client import Client
+from dwcp.directory import read_directory, verified_genesis
+from dwcp.wire.constants import CLUSTER_VERSION
 from support.cli.local import Local
-from support.cli.sites import NAMES, Site, Sites, Tree, agree, free_address, local_sites, policy_of
+from support.cli.sites import (
+    NAMES,
+    Site,
+    Sites,
+    Tree,
+    agree,
+    free_address,
+    local_sites,
+    policy_of,
+    with_documents,
+)
 from support.cli.steady import REST_S, Steady
 from support.replica.ports import free_port
 
@@ -299,3 +311,29 @@ async def test_a_cluster_grows_to_four_sites(sites: Sites, tell: Callable[[str],
         assert "no admin key" in paris.refused("admin rotate-admin-key")
 
     tell(f"a cluster grows to four sites: {await under_load(paris, grow)}")
+
+
+@pytest.mark.slow
+def test_new_sites_follow_the_newest_rules_although_one_goes_down_at_once(sites: Sites) -> None:
+    four = [sites.add(name) for name in NAMES]
+    agree(four, with_documents(policy_of(four)))
+    paris, ohio, _, perth = four
+    perth.here("down")
+    genesis = verified_genesis(read_directory(paris.root).genesis)
+    assert genesis.version == CLUSTER_VERSION
+    assert paris.status()["clusterVersion"] == CLUSTER_VERSION
+    assert paris.condition("VersionBehind")["status"] == "False"
+
+    # The device has made more edits, but the owner's is later.
+    device = ("host", "--documents", str(ohio.root.with_name("copy")))
+    ohio.here("doc edit", *device, "--set", 'wanted="idle"')
+    ohio.here("doc edit", *device, "--offline", "--increment", "heartbeats=1")
+    ohio.here("doc edit", *device, "--offline", "--set", 'wanted="run"')
+    paris.here("doc edit", "host", "--set", 'wanted="stop"')
+    ohio.here("doc get", *device)
+
+    def merged() -> Tree:
+        return json.loads(paris.here("doc get", "host"))
+
+    paris.wait("the offline edits arrive", lambda: "heartbeats" in merged())
+    assert merged() == {"wanted": "stop", "heartbeats": 1}

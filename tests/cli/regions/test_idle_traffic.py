@@ -17,7 +17,7 @@ from dwcp_operator.cluster.request_check import site_pause_s
 from support.cli.continents import sites_on
 from support.cli.internet import Internet, internet
 from support.cli.local import left_running
-from support.cli.sites import NAMES, Site, agree, policy_of, wait_for_newest_version
+from support.cli.sites import NAMES, Site, agree, policy_of
 from support.speed import record_speed
 
 pytestmark = [
@@ -65,7 +65,6 @@ def gigabytes_a_day(network: Internet, what: str) -> float:
 @pytest.mark.parametrize(("count", "gigabytes_max"), [(4, 3), (7, 8)], ids=["four", "seven"])
 def test_idle_sites_send_little(tmp_path: Path, count: int, gigabytes_max: int) -> None:
     with idle_sites(tmp_path, count, gateway="2379") as (network, sites):
-        wait_for_newest_version(sites)
         assert gigabytes_a_day(network, "a gateway at each") <= gigabytes_max
         assert [site.status()["summary"] for site in sites] == ["Healthy"] * count
         with subprocess.Popen([*network.hosts[0].enter, sys.executable, "-c", BROWSER]) as browser:

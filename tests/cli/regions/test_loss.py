@@ -13,7 +13,7 @@ import pytest
 
 from support.cli.continents import sites_on
 from support.cli.internet import Internet, internet
-from support.cli.sites import NAMES, Site, agree, policy_of, wait_for_newest_version
+from support.cli.sites import NAMES, Site, agree, policy_of
 from support.sandbox.shell import run
 from support.speed import record_speed
 
@@ -76,7 +76,6 @@ def put_at_the_leader(root: Path, congestion_control: str) -> Cost:
             route = f"ip route add 192.0.2.0/29 dev wan congctl {congestion_control}"
             run([*host.enter, *route.split()])
         agree(sites, policy_of(sites, mode="Internet"))
-        wait_for_newest_version(sites)
         leader = sites[0].status()["leader"]
         number = NAMES.index(leader.split("-")[1])
         network.lose_everywhere(0.03)

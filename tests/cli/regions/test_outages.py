@@ -24,7 +24,7 @@ from dwcp.net.tls import client_context
 from dwcp.wire.status import StatusView
 from support.cli.continents import ONE_WAY_MS, sites_on
 from support.cli.internet import Host, Internet, internet
-from support.cli.sites import NAMES, agree, local_sites, policy_of, wait_for_newest_version
+from support.cli.sites import NAMES, agree, local_sites, policy_of
 from support.factor import scaled
 from support.speed import record_speed
 from support.wait import until
@@ -111,7 +111,6 @@ async def cut_off_in_turn(
 def test_a_follower_votes_soon_after_an_outage_and_the_leader_stays(tmp_path: Path) -> None:
     with internet(ONE_WAY_MS) as network, sites_on(network, tmp_path) as sites:
         agree(sites, policy_of(sites, mode="Internet"))
-        wait_for_newest_version(sites)
         roles = [status_of(host).role for host in network.hosts]
         leader = roles.index("primary")
         followers = [number for number in range(len(sites)) if number != leader]

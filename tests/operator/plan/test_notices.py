@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from dwcp.wire.constants import VALID_MS
 from dwcp.wire.signing import ZERO_HASH
-from dwcp.wire.sites import Policy, sites_of
+from dwcp.wire.sites import Policy, founding_record, sites_of
 from dwcp_operator.plan.notices import Heard, Notices
 from dwcp_operator.plan.site import Standing
 from dwcp_runtime.wire.notices import Notice
@@ -87,6 +87,48 @@ def test_a_founding_needs_a_fitting_list_from_every_site(talk: SitesConversation
         assert problem in obstacle
         assert notices.proposal() is None
         assert notices.needs_people()
+
+
+def founding(talk: SitesConversation, **proposed: int) -> Notices:
+    """All sites have signed their lists, and those in `proposed` propose this cluster version."""
+    policy = talk.policy(1)
+    lists = {}
+    for site in SITES:
+        listed = talk.listed(policy, site, SITES.index(site), expires_ms=0)
+        lists[site] = listed.signed(ZERO_HASH, talk.key(site))
+    fields: dict[str, dict[str, Any]] = {site: {"listed": lists[site]} for site in SITES}
+    in_order = [lists[site.name] for site in policy.sites]
+    for site, version in proposed.items():
+        fields[site]["genesis"] = founding_record("talk", policy, in_order, version).hash()
+    return at_paris(talk, policy, is_founded=False, **fields)
+
+
+@pytest.mark.parametrize(
+    ("supported", "proposed", "expected"),
+    [
+        (5, {}, 5),
+        (5, {"ohio": 5, "tokyo": 6}, 5),
+        (5, {"ohio": 4, "tokyo": 5}, 4),
+        (5, {"ohio": 4, "tokyo": 3}, 3),
+        (3, {"ohio": 4, "tokyo": 4}, 3),
+    ],
+)
+def test_sites_propose_the_highest_version_that_all_support(
+    talk: SitesConversation, supported: int, proposed: dict[str, int], expected: int
+) -> None:
+    assert founding(talk, **proposed).proposal(supported).version == expected
+
+
+def test_the_sites_that_would_start_with_too_old_a_version_are_named(
+    talk: SitesConversation,
+) -> None:
+    notices = founding(talk, ohio=1, tokyo=3, perth=1)
+    obstacle = notices.version_obstacle(notices.proposal(3), version_min=2)
+    assert obstacle.startswith("ohio, perth would start the cluster with cluster version 1")
+
+    notices = founding(talk, ohio=3)
+    assert notices.version_obstacle(notices.proposal(3), version_min=3) is None
+    assert notices.version_obstacle(notices.proposal(2), version_min=3).startswith("paris would")
 
 
 def test_a_site_without_a_wish_shows_the_most_popular_new_policy(talk: SitesConversation) -> None:

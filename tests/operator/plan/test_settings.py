@@ -59,16 +59,6 @@ def test_the_quota_rises_only_when_all_volumes_have_grown() -> None:
     assert quota_bytes(spec(storage={"size": "2Gi"}, quota="64Mi"), volume_bytes=GIB) == 64 * MIB
 
 
-@pytest.mark.parametrize("version", [1, 2])
-def test_sites_start_with_the_version_of_their_backup(version: int) -> None:
-    sites = [{"name": name, "key": name * 64, "address": f"{name}:7000"} for name in "abcd"]
-    prefixes = [{"prefix": "k", "quota": "1Mi"}]
-    policy = SharedPolicy.model_validate({"version": 1, "sites": sites, "prefixes": prefixes})
-    record = founding_record("demo", policy.encoded(), (), version)
-    assert record.version == version
-    assert record.settings.encoded(version) == record.encoded_settings
-
-
 def test_sites_have_the_same_defaults_as_a_single_operator() -> None:
     sites = [{"name": name, "key": name * 64, "address": f"{name}:7000"} for name in "abcd"]
     prefixes = [{"prefix": "k", "quota": "1Mi"}]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
@@ -12,7 +12,6 @@ from typing import Any, Protocol
 
 import yaml
 
-from dwcp.wire.constants import CLUSTER_VERSION
 from dwcp_operator.local.control import down
 from dwcp_operator.local.layout import Layout
 from dwcp_operator.resource.sites import SLOTS
@@ -124,20 +123,6 @@ def agree(sites: Iterable[Site], policy: Tree) -> None:
         list(pool.map(lambda site: site.apply(policy=policy), sites))
     for site in sites:
         site.wait_for_policy(policy["version"])
-
-
-def wait_for_newest_version(sites: Sequence[Site]) -> None:
-    """Wait until a new cluster has raised its version, which takes a minute.
-
-    The raise changes the epoch and the leader, so it would disturb a test that watches them.
-    """
-
-    def is_raised(site: Site) -> bool:
-        status = site.status()
-        has_new_leader = status["summary"] == "Healthy" and status["epoch"] > 0
-        return has_new_leader and status["clusterVersion"] == CLUSTER_VERSION
-
-    sites[0].wait("the cluster version is raised", lambda: all(map(is_raised, sites)), 120)
 
 
 class Sites:

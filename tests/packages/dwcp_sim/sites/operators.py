@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from dwcp.wire.constants import CLUSTER_VERSION, VALID_MS
+from dwcp.wire.constants import VALID_MS
 from dwcp.wire.quorum import quorum
 from dwcp.wire.records import NO_ADMIN, AdminChange, EpochRecord, Member, ModePolicy, Settings
 from dwcp.wire.rights import ALL_RIGHTS
@@ -110,9 +110,7 @@ class Operators:
     def found(self) -> EpochRecord:
         """The genesis of a cluster that the sites found together."""
         lists = [self._signed_list(site, self.wanted) for site in self.wanted.sites]
-        record = founding_record("sim", self.wanted, lists)
-        # Real sites start with the oldest version. Here, only a scenario's updates may raise it.
-        return replace(record, version=CLUSTER_VERSION)
+        return founding_record("sim", self.wanted, lists)
 
     # --- what people do --------------------------------------------------------------------------
 

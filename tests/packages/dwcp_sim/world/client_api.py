@@ -66,7 +66,7 @@ def _read(host: HostView, query: Query, operations: tuple[Read, ...]) -> QueryRe
     index = host.store.applied_index
     epoch = host.role.record.epoch
     number = host.role.number or 0
-    basis = host.store.basis if query.wants_basis else b""
+    basis = host.store.basis
     return QueryReply(
         query.digest(),
         index,
