@@ -7443,6 +7443,7 @@ spec:
                       - LimitReached
                       - Consistent
                       - Impaired
+                      - VersionBehind
                       - SitesIndependent
                       - Ready
                       - Stalled

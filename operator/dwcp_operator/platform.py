@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
+from dwcp.wire.constants import CLUSTER_VERSION_MIN
 from dwcp.wire.records import Origin
 from dwcp_operator.plan.observation import MemberObserved, Node, Source
 from dwcp_operator.plan.placement import Place
@@ -107,7 +108,7 @@ class ServedBackup:
     state: Source = Source.ABSENT
     origin: Origin | None = None
     problem: str = ""
-    cluster_version: int = 1
+    cluster_version: int = CLUSTER_VERSION_MIN
     progress: Progress | None = None
     """How far the server has come with checking the backup."""
 

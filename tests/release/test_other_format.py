@@ -30,17 +30,19 @@ from dwcp_operator.backups.encryption import decrypt, encrypt, read_key
 from dwcp_runtime.wire.backup import BackupHead, framed, parts_of
 from support.cli.local import QUICKSTART, Local, local_cluster
 from support.replica.ports import free_port
-from support.stored_data import FOLDER, UNKNOWN_FORMAT, genesis_in_unknown_format, unpacked
+from support.stored_data import (
+    FOLDER,
+    UNKNOWN_FORMAT,
+    content_of,
+    genesis_in_unknown_format,
+    unpacked,
+)
 
-STORED = FOLDER / "0.2.0"
-BACKUP = "backups/quickstart-20261231T120649Z.dwcpbackup"
-INCREMENTAL = "backups/quickstart-20261231T120649Z.0001.dwcpbackup"
+STORED = FOLDER / "0.3.0"
+BACKUP = "backups/quickstart-20270102T122006Z.dwcpbackup"
+INCREMENTAL = "backups/quickstart-20270102T122006Z.0001.dwcpbackup"
 VOLUME = "data/members/quickstart-0"
 ANY_GENESIS = "0" * 64
-
-
-def content_of(folder: Path) -> dict[Path, bytes | None]:
-    return {path: path.read_bytes() if path.is_file() else None for path in folder.rglob("*")}
 
 
 def write_directories(folder: Path) -> None:
@@ -160,7 +162,7 @@ def test_backups_are_refused() -> None:
     lines = [
         f"{command} {source}"
         for command in ("backup export --to new", "backup restore --to new", "backup serve --tls .")
-        for source in (BACKUP, INCREMENTAL, VOLUME, "backups --at 2026-12-31T12:06:55Z")
+        for source in (BACKUP, INCREMENTAL, VOLUME, "backups --at 2027-01-02T12:20:10Z")
     ]
     lines += [f"backup verify {source}" for source in (BACKUP, INCREMENTAL, "backups")]
     options = f"--key-file backup.key --genesis {ANY_GENESIS}"

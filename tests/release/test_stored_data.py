@@ -1,4 +1,4 @@
-"""This version reads its own data, and that of every release since 0.2.0.
+"""This version reads its own data, and that of the release before it.
 
 If a test here fails, never change a frozen fixture: see docs/design/versions.md.
 """
@@ -37,6 +37,7 @@ from support.stored_data import (
     FOLDER,
     GRANT,
     KEYS,
+    OLD_SITES,
     RELEASES,
     SETTINGS,
     store,
@@ -45,9 +46,11 @@ from support.stored_data import (
 )
 from tools.commands import ROOT
 
+WITH_SITES = [release for release in RELEASES if release != OLD_SITES]
+
 
 def backups(release: Path) -> tuple[str, ...]:
-    (incremental,) = release.glob("backups/*.0001.dwcpbackup")
+    incremental = max(release.glob("backups/*.000?.dwcpbackup"))
     return str(incremental), "--key-file", str(release / "backup.key")
 
 
@@ -112,6 +115,11 @@ def release(request: pytest.FixtureRequest) -> Path:
     return request.param
 
 
+@pytest.fixture(params=WITH_SITES, ids=lambda release: release.name)
+def with_sites(request: pytest.FixtureRequest) -> Path:
+    return request.param
+
+
 @pytest.fixture
 def client(release: Path, tmp_path: Path) -> Local:
     """Runs commands with the stored directory of a client. No member runs."""
@@ -149,13 +157,13 @@ def test_the_stored_volumes_of_members_are_read(release: Path, tmp_path: Path) -
     stopped.here("backup create", "--volumes", str(stopped.root / "members"), "--to", str(tmp_path))
 
 
-def test_the_signatures_of_stored_sites_are_valid(release: Path, tmp_path: Path) -> None:
-    paris = unpacked_sites(release, tmp_path)[0]
+def test_the_signatures_of_stored_sites_are_valid(with_sites: Path, tmp_path: Path) -> None:
+    paris = unpacked_sites(with_sites, tmp_path)[0]
     files = read_directory(paris)
     verifier = Ed25519Verifier()
     genesis = verified_genesis(files.genesis)
     first = sites_of(genesis)
-    assert founding_record(genesis.cluster, first.policy, first.lists) == genesis
+    assert founding_record(genesis.cluster, first.policy, first.lists, genesis.version) == genesis
     for listed in first.lists:
         assert list_problem(ZERO_HASH, genesis.cluster, first.policy, listed, verifier) is None
 
@@ -168,20 +176,21 @@ def test_the_signatures_of_stored_sites_are_valid(release: Path, tmp_path: Path)
     assert open_layout(paris).manifest.spec.policy.encoded().hash() == last.policy.hash()
 
 
-def test_a_receipt_and_a_backup_of_stored_sites_are_proven(release: Path, tmp_path: Path) -> None:
-    paris = Local(unpacked_sites(release, tmp_path)[0])
-    assert "put 'paris/colour' = 'blue'" in paris.here("verify", str(release / "sites.receipt"))
-    paris.here("backup verify", str(release / "sites-backup"))
+def test_a_receipt_and_a_backup_of_sites_are_proven(with_sites: Path, tmp_path: Path) -> None:
+    paris = Local(unpacked_sites(with_sites, tmp_path)[0])
+    assert "put 'paris/colour' = 'blue'" in paris.here("verify", str(with_sites / "sites.receipt"))
+    paris.here("backup verify", str(with_sites / "sites-backup"))
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_the_data_of_this_version_and_of_all_releases_is_read(
+def test_the_data_of_this_version_and_of_the_last_release_is_read(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> None:
     own = store(tmp_path_factory.mktemp("own"))
     for release in (own, *RELEASES):  # one after the other, because they may have the same ports
         check_stored(release, tmp_path_factory.mktemp(release.name))
+    for release in (own, *WITH_SITES):
         check_stored_sites(release, tmp_path_factory.mktemp(release.name))
 
 

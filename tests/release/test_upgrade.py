@@ -26,7 +26,7 @@ from support import pinned_numbers
 from support.cli.local import QUICKSTART, Local, left_running, local_cluster
 from support.cli.sites import NAMES, Site, Sites, agree, local_sites, policy_of, with_documents
 from support.freeze import FROZEN
-from support.previous_release import check_out, previous_release
+from support.previous_release import check_out, previous_release, release_of
 from support.replica.next_version import add_resource_fields, with_new_setting, with_next_version
 from support.replica.ports import free_port
 from tools.commands import ROOT, run
@@ -214,9 +214,8 @@ def upgrade_under_load(parts: Sequence[Local], previous: str, updates: dict[int,
     members = old.names()
     long_trial = with_long_trial(old.root.with_name("long-trial"))
     assert python_paths(old) == {previous}
-    wait_for_version(
-        parts, previous_release().cluster_version
-    )  # sites start with the oldest version
+    # Sites of 0.3.0 start with version 1. The exported client has not heard of the raise.
+    wait_for_version(parts, previous_release().cluster_version)
 
     with writing(exported, "old", previous) as before, writing(old.root, "new", newest) as after:
         installed = previous
@@ -262,14 +261,14 @@ def add_site(sites: Sites, name: str, python_path: str) -> Site:
 
 
 def test_nothing_that_was_frozen_has_been_recorded_again() -> None:
-    never_released = ":(exclude)tests/release/fixtures/0.1.0"
-    for commit in FROZEN.values():
+    for cluster_version, commit in FROZEN.items():
+        release = release_of(cluster_version).version
+        frozen = (f"tests/release/logs/{cluster_version}", f"tests/release/fixtures/{release}*")
         changes = ("diff", "--exit-code", "--stat", "--no-renames", "--diff-filter=MD", commit)
-        run("git", *changes, "--", "tests/release/logs", "tests/release/fixtures", never_released)
+        run("git", *changes, "--", *frozen)
         # The diff misses fixtures that were added to a release after its commit.
         edits = ("log", "--oneline", "--no-renames", "--diff-filter=MD", f"{commit}..")
-        released = run("git", "ls-tree", "--name-only", commit, "tests/release/fixtures/")
-        assert not run("git", *edits, "--", *released.split(), never_released)
+        assert not run("git", *edits, "--", *frozen)
 
 
 def test_no_frozen_number_has_been_edited() -> None:
@@ -361,19 +360,41 @@ def test_a_rolling_upgrade_of_sites_loses_nothing(
         agree(sites.all, with_documents(policy_of(sites.all, 2)))
 
 
-def test_sites_of_different_releases_found_and_join_a_cluster(
-    previous: str, newer: str, tmp_path: Path
-) -> None:
+def test_sites_of_different_releases_found_and_join_a_cluster(newer: str, tmp_path: Path) -> None:
     with local_sites(tmp_path) as sites:
-        for name, code in zip(NAMES, (previous, WORKING_TREE, previous, newer), strict=True):
+        for name, code in zip(NAMES, (newer, WORKING_TREE, newer, newer), strict=True):
             add_site(sites, name, code)
         agree(sites.all, policy_of(sites.all))
+        assert cluster_versions(sites.all) == {CLUSTER_VERSION}
+        warning = sites.all[0].condition("VersionBehind")["message"]
+        assert warning.endswith(f"held back by ledger-{NAMES[1]}-0: not updated")
+
         sites.all[0].ok("put", "shared/colour", "blue")
-        for version, name, code in ((2, "lima", WORKING_TREE), (3, "oslo", previous)):
+        for version, name, code in ((2, "lima", newer), (3, "oslo", WORKING_TREE)):
             add_site(sites, name, code)
             agree(sites.all, policy_of(sites.all, version))
         for site in sites.all:
             site.settle()
             assert site.ok("get", "shared/colour") == "shared/colour\nblue\n"
             site.ok("put", f"{site.name}/colour", "green")
-        assert max(cluster_versions(sites.all)) <= previous_release().cluster_version
+        assert cluster_versions(sites.all) == {CLUSTER_VERSION}
+
+
+def test_a_founder_with_the_previous_release_is_told_to_update(
+    previous: str, tmp_path: Path
+) -> None:
+    with local_sites(tmp_path) as sites:
+        outdated = add_site(sites, NAMES[0], previous)
+        for name in NAMES[1:]:
+            add_site(sites, name, WORKING_TREE)
+        policy = policy_of(sites.all)
+        for site in sites.all:
+            site.dwcp("up", "-f", site.manifest(policy), "--detach", "--timeout", "1")
+        advice = f"{outdated.name} would start the cluster with cluster version 1"
+        for site in sites.all:
+            site.wait(advice, lambda site=site: advice in site.status()["policy"]["pending"])
+
+        outdated.ok("down")
+        install(outdated, WORKING_TREE)
+        agree(sites.all, policy)
+        assert cluster_versions(sites.all) == {CLUSTER_VERSION}

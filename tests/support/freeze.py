@@ -22,10 +22,9 @@ from support.logs.scenarios import SCENARIOS, random_log
 from tools.commands import ROOT
 
 FROZEN: Final[dict[int, str]] = {
-    1: "20f3ee3d36c59a3f137807315e36c4ac81328716",
-    2: "04ca5c49302dae4c1eb3126d797b64e39535a400",
+    2: "b4aa53c8f60e5d6c6a40d9d597385ef525500fbf",
 }
-"""The frozen cluster versions, each with the commit that last recorded it for a release."""
+"""The frozen cluster versions, each with the commit of its release."""
 
 
 def _may_write(path: Path, *, is_frozen: bool) -> bool:

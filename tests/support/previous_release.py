@@ -6,9 +6,9 @@ import tomllib
 from pathlib import Path
 from typing import NamedTuple
 
+from dwcp.wire.constants import CLUSTER_VERSION_MIN
 from support.freeze import FROZEN
 from tools.commands import run
-from tools.release import project_version
 
 
 class Release(NamedTuple):
@@ -17,14 +17,16 @@ class Release(NamedTuple):
     commit: str
 
 
+def release_of(cluster_version: int) -> Release:
+    """The release that froze a cluster version."""
+    commit = FROZEN[cluster_version]
+    pyproject = tomllib.loads(run("git", "show", f"{commit}:pyproject.toml"))
+    return Release(pyproject["project"]["version"], cluster_version, commit)
+
+
 def previous_release() -> Release:
-    """The newest frozen release whose version is not that of the working tree."""
-    for cluster_version, commit in sorted(FROZEN.items(), reverse=True):
-        pyproject = tomllib.loads(run("git", "show", f"{commit}:pyproject.toml"))
-        version = pyproject["project"]["version"]
-        if version != project_version():
-            return Release(version, cluster_version, commit)
-    raise AssertionError("FROZEN lists no earlier release")
+    """The one earlier release that this code supports."""
+    return release_of(CLUSTER_VERSION_MIN)
 
 
 def check_out(commit: str, folder: Path, *paths: str) -> None:

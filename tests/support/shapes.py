@@ -18,7 +18,7 @@ from typing import Any, Final, get_args
 from msgspec import NODEFAULT, Struct, inspect, structs
 
 from dwcp.wire.codes import Code
-from dwcp.wire.constants import CLUSTER_VERSION
+from dwcp.wire.constants import CLUSTER_VERSION, CLUSTER_VERSION_MIN
 from support import compatibility, shared_words, signed_bytes
 
 FOLDER: Final = Path(__file__).parents[1] / "release/shapes"
@@ -189,7 +189,7 @@ def breaks_in(cluster_version: int, recorded: str) -> list[str]:
 def breaks(frozen: Container[int]) -> list[str]:
     """How this code breaks the formats of earlier cluster versions, or its own frozen ones."""
     found = []
-    for cluster_version in range(1, CLUSTER_VERSION + 1):
+    for cluster_version in range(CLUSTER_VERSION_MIN, CLUSTER_VERSION + 1):
         if cluster_version < CLUSTER_VERSION or cluster_version in frozen:
             found += breaks_in(cluster_version, file_of(cluster_version).read_text())
     return found

@@ -27,6 +27,13 @@ from tools.commands import ROOT, run
 
 FOLDER: Final = ROOT / "tests" / "release" / "fixtures"
 RELEASES: Final = sorted(FOLDER.iterdir())
+RAISED: Final = FOLDER / "0.3.0-from-0.2.0"
+"""Clusters that began with cluster version 1, after 0.3.0 has raised it.
+
+Their clients, receipts and archive, and all but the newest backups, are from before the raise.
+"""
+OLD_SITES: Final = FOLDER / "0.3.0"
+"""Its sites were stopped in their first minute, so they still have cluster version 1."""
 UNKNOWN_FORMAT: Final = STATE_FORMAT + 1
 KEYS: Final = 300
 """Enough for a checkpoint, so that some keys are in the state and others only in the log."""
@@ -137,6 +144,11 @@ def unpacked_sites(stored: Path, folder: Path) -> list[Path]:
     """Unpack the stored directories of the sites into `folder`, and return them."""
     run("tar", "-C", folder, "-xf", stored / "sites.tar.xz")
     return [folder / name for name in NAMES]
+
+
+def content_of(folder: Path) -> dict[Path, bytes | None]:
+    """All that is in a folder, to check that nothing has changed."""
+    return {path: path.read_bytes() if path.is_file() else None for path in folder.rglob("*")}
 
 
 def genesis_in_unknown_format(genesis: bytes) -> bytes:

@@ -22,8 +22,6 @@ BASIS_BYTES: Final = 16
 
 That is enough, because a claim also names the index. So only bases of one index could collide.
 """
-CLAIMS_VERSION: Final = 2
-"""The first cluster version in which members sign claims."""
 _CLAIM: Final = struct.Struct(">2Q32s32s")
 
 
@@ -56,4 +54,4 @@ def digests_signing_bytes(scope: Scope, digests: Sequence[bytes]) -> bytes:
 def has_claims(record: EpochRecord) -> bool:
     """True if false answers can be proven in this epoch."""
     # If no liar is tolerated, f+1 is 1. A proof would be one member's word against another's.
-    return record.version >= CLAIMS_VERSION and liars(len(record.members), record.trust) > 0
+    return liars(len(record.members), record.trust) > 0

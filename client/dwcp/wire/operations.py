@@ -368,7 +368,7 @@ MEMBER_KINDS: Final = frozenset(get_args(MemberOperation))
 """Operations that only members send. Each has its own envelope and needs no session."""
 Operation = KeyOperation | OpenSession | CloseSession | Command | HandOverRequest | MemberOperation
 ADDED_IN: Final[dict[type, int]] = {FrontierVoteBatch: 2}
-"""The cluster version that introduced each operation, unless it was version 1."""
+"""The cluster version that introduced each operation, unless all versions have it."""
 
 
 class KeyValue(Struct, frozen=True, array_like=True):

@@ -47,7 +47,8 @@ class Query(Struct, frozen=True, array_like=True, tag="query"):
     On a WebSocket, `hash_only` asks the member to replace large results with their hash. This flag
     is not signed, so the client can vary it between members without signing again.
 
-    `wants_basis` is not signed either. It says that the client can verify a reply with a `basis`.
+    `wants_basis` is not signed either. Clients always set it, because members of 0.3.0 send a
+    `basis` only then.
     """
 
     client: PublicKey

@@ -23,6 +23,7 @@ from msgspec import Meta, Struct
 
 from dwcp.wire.constants import (
     CLUSTER_VERSION,
+    CLUSTER_VERSION_MIN,
     SITE_MEMBERS_MIN,
     STATE_FORMAT,
 )
@@ -69,6 +70,8 @@ NO_ADMIN: Final = digest("no-admin")
 
 The value is a hash, so nobody has a matching private key.
 """
+PREVIOUS_RELEASE: Final = "DWCP 0.3.0"
+"""The release that raises older clusters to CLUSTER_VERSION_MIN."""
 OTHER_FORMAT: Final = (
     "another version of DWCP wrote this data, and this version cannot read it: use that version. "
     "While it runs, `dwcp migrate` can copy the keys from its gateway to a new cluster"
@@ -419,7 +422,7 @@ class Identity(Struct, frozen=True):
     `proof` is the replica's signature over name and keys. `mac` is an HMAC-SHA256 over the same
     bytes. The HMAC key is the one-time token that the replica got from its creator.
     `cluster_version` is the highest version that the replica supports, and `version_proof` is its
-    signature over that number. A replica that supports only version 1 sends no such signature.
+    signature over that number.
     """
 
     name: str
@@ -448,13 +451,13 @@ class Identity(Struct, frozen=True):
 
     def version_claim(self) -> bytes:
         """The bytes that `version_proof` covers."""
-        # `claim` cannot cover the version: older operators verify it, and sites store its proof.
+        # `claim` cannot cover the version: its bytes are frozen, and sites store its proof.
         return unscoped("identity-version", self.identity + str(self.cluster_version).encode())
 
     def is_version_proven(self, verifier: Verifier) -> bool:
-        """True if the replica supports `cluster_version`. Every replica supports version 1."""
+        """True if the replica has signed that it supports `cluster_version`."""
         if self.version_proof is None:
-            return self.cluster_version == 1
+            return False
         return verifier.verify(self.identity, self.version_claim(), self.version_proof)
 
 
@@ -491,8 +494,28 @@ def decode_genesis(data: bytes) -> SignedGenesis:
     return _decode_genesis(data)
 
 
-def version_problem(version: int, supported: int = CLUSTER_VERSION) -> str | None:
-    """Return why this release cannot run the given cluster version, or None if it can."""
+def version_problem(version: int) -> str | None:
+    """Return why this release cannot run a cluster that now has this version, or None if it can.
+
+    The cluster's earlier epochs may have lower versions.
+    """
+    return old_version_problem(version) or new_version_problem(version)
+
+
+def old_version_problem(version: int) -> str | None:
+    """Like `version_problem`, but check only that the version is not too low."""
+    if version >= CLUSTER_VERSION_MIN:
+        return None
+    return (
+        f"the cluster version is {version}, and this version of DWCP needs at least "
+        f"{CLUSTER_VERSION_MIN}: first run or restore the cluster with {PREVIOUS_RELEASE}, until "
+        f"its status shows cluster version {CLUSTER_VERSION_MIN}. That needs all members, and "
+        "takes about a minute"
+    )
+
+
+def new_version_problem(version: int, supported: int = CLUSTER_VERSION) -> str | None:
+    """Like `version_problem`, but check only that the version is not above `supported`."""
     if version <= supported:
         return None
     return (

@@ -5,7 +5,7 @@ therefore verify one reply, or use it as evidence, without seeing the other repl
 replies, a client sets `shared` in its `ClaimSession` message.
 
 If a reply has a basis (claims.py), the basis is its salt, and the list also has the digest of its
-claim. To a client of 0.2.0, that digest looks like somebody else's reply.
+claim.
 """
 
 from __future__ import annotations

@@ -393,6 +393,8 @@ class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
     peers: tuple[PeerView, ...] = ()
     version: str = ""
     cluster_version: Count | None = None
+    cluster_version_max: Count | None = None
+    """The highest cluster version that this replica's code supports. 0.3.0 does not report it."""
     machine_version_needed: Count | None = None
     """The oldest version of the user's state machine that this replica's log or state needs."""
     clock_ms: Count | None = None

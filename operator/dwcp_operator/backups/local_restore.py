@@ -94,7 +94,7 @@ def prepare_restore(
         elif spec.bootstrap is not None:
             # `commit` overwrites spec.bootstrap, so save the user's original spec in an annotation.
             # Otherwise, applying the same manifest again would look like a change.
-            metadata["annotations"] = {APPLIED_ANNOTATION: json.dumps(spec.as_applied())}
+            metadata["annotations"] = {APPLIED_ANNOTATION: json.dumps(spec.without_defaults())}
         tree = {"metadata": metadata, "spec": spec.without_defaults()}
         commit(draft, verified, sources.trusted, tree, new_dir / "manifest.yaml")
     return verified

@@ -34,6 +34,7 @@ from dwcp.net.tls import pinned
 from dwcp.wire.decoders import canonical_decoder_of, json_decoder_of
 from dwcp.wire.records import (
     NO_ADMIN,
+    PREVIOUS_RELEASE,
     EpochRecord,
     Identity,
     Member,
@@ -105,7 +106,10 @@ class Probe(MemberClient):
         if not Ed25519Verifier.check(shown.identity, shown.claim(), shown.proof):
             raise MemberError(f"the proof of {self.name} does not verify")
         if not shown.is_version_proven(Ed25519Verifier()):
-            raise MemberError(f"{self.name} has not signed the cluster version that it reports")
+            raise MemberError(
+                f"{self.name} has not signed the cluster version that it reports: check that it "
+                f"runs {PREVIOUS_RELEASE} or newer"
+            )
         # Anybody can create a key pair, so an unknown key also needs the token's MAC. Otherwise any
         # server at this address could become a member.
         if shown.identity != known_key and not _is_mac_valid(token, shown):
@@ -252,6 +256,8 @@ def _report(
         disk_stalled=status.disk_stalled,
         clock_ms=status.clock_ms,
         version=plain(status.version, 32),
+        cluster_version=status.cluster_version or 0,
+        cluster_version_max=status.cluster_version_max or status.cluster_version or 0,
         machine_version_needed=status.machine_version_needed,
         round_trips_us={
             peer.name: peer.rtt_us

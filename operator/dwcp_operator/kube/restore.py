@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 import aiohttp
 import msgspec
 
-from dwcp.net.member_client import BRIEF_BYTES_MAX, MemberClient, MemberError, contained
+from dwcp.net.member_client import BRIEF_BYTES_MAX, MemberClient, MemberError
 from dwcp.wire.decoders import canonical_decoder_of
 from dwcp.wire.records import Origin
 from dwcp_operator.cluster.probe import NEARBY_S_MAX
@@ -136,7 +136,7 @@ async def served_backup(
     try:
         origin = await _origin(server, snapshot.subject)
         await _check_consent(server, snapshot.subject, origin)
-        version = await _cluster_version(server)
+        version = await server.fetch("/version", int, bytes_max=BRIEF_BYTES_MAX)
     except MemberError as error:
         answer = await progress_of(server_pod)
         progress = None if answer is None else answer.progress
@@ -186,14 +186,6 @@ async def _origin(server: MemberClient, subject: Subject) -> Origin:
     if misfit := restore_problem(origin, subject.cluster.spec):
         raise ActionError(misfit)
     return origin
-
-
-async def _cluster_version(server: MemberClient) -> int:
-    answer = await server.request("GET", "/version", accepted=(200, 404))
-    if answer.status == 404:  # the image of 0.2.0, which can read only version 1
-        return 1
-    with contained(f"the answer of {server.name} is malformed"):
-        return int(answer.body)
 
 
 async def _loss(server: MemberClient) -> str:

@@ -196,7 +196,7 @@ def prepare_restore(layout: Layout, spec: ClusterSpec, on_progress: OnProgress) 
 
 def as_applied(wanted: DWCPCluster) -> str:
     """Encode the user's manifest as JSON. It is stored as the base for the next three-way merge."""
-    return json.dumps({**wanted.spec.as_applied(), "annotations": _user_annotations(wanted)})
+    return json.dumps({**wanted.spec.without_defaults(), "annotations": _user_annotations(wanted)})
 
 
 def _user_annotations(cluster: DWCPCluster) -> dict[str, str]:

@@ -24,7 +24,7 @@ from dwcp import system
 from dwcp.directory import data_flag, no_cluster
 from dwcp.identity import Ed25519Signer, KeyFileError
 from dwcp.wire.constants import STATE_FORMAT
-from dwcp.wire.records import OTHER_FORMAT
+from dwcp.wire.records import OTHER_FORMAT, old_version_problem
 from dwcp_operator.local import ports
 from dwcp_operator.local.errors import (
     AlreadyRunningError,
@@ -37,6 +37,7 @@ from dwcp_operator.resource.cluster import (
     DWCPCluster,
 )
 from dwcp_operator.resource.manifest import ManifestError, Problem, load_manifest
+from dwcp_replica.durable.version_marker import marked_version
 from dwcp_runtime.addresses import join_address
 from dwcp_runtime.directory_watch import directory_id
 from dwcp_runtime.files import replace_file
@@ -199,9 +200,17 @@ def _stored_manifest(layout: Layout) -> DWCPCluster:
 
 def check_format(path: Path) -> None:
     """Raise NotADataDirectoryError if there is a cluster here that this version cannot read."""
-    has_cluster = os.path.lexists(Layout(path).cluster_file)
-    if has_cluster and read_cluster(path).format != STATE_FORMAT:
+    layout = Layout(path)
+    if not os.path.lexists(layout.cluster_file):
+        return
+    cluster = read_cluster(path)
+    if cluster.format != STATE_FORMAT:
         raise NotADataDirectoryError(f"{path}: {OTHER_FORMAT}")
+    # The highest counts, because one member may have been down when the version rose.
+    marked = (marked_version(layout.volume(member.name)) for member in cluster.members)
+    version = max(filter(None, marked), default=None)
+    if version is not None and (problem := old_version_problem(version)):
+        raise NotADataDirectoryError(f"{path}: {problem}")
 
 
 def read_cluster(path: Path) -> ClusterFile:

@@ -281,6 +281,8 @@ class Report:
     refusing: frozenset[str] = frozenset()
     limits: tuple[LimitUse, ...] = ()
     version: str = ""
+    cluster_version: int = 0
+    cluster_version_max: int = 0
     machine_version_needed: int | None = None
     round_trips_us: Mapping[str, int] = field(default_factory=dict)
     clock_ms: int | None = None

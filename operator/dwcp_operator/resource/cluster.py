@@ -125,6 +125,7 @@ ConditionType = Literal[
     "LimitReached",
     "Consistent",
     "Impaired",
+    "VersionBehind",
     "SitesIndependent",
     "Ready",
     "Stalled",
@@ -304,15 +305,6 @@ class ClusterSpec(Model):
     policy: SharedPolicy | None = None
     """The configuration that all sites share. A site approves a policy by applying a manifest that
     contains it."""
-
-    def as_applied(self) -> dict[str, Any]:
-        """The spec as it is stored in APPLIED_ANNOTATION.
-
-        Release 0.2.0 needs the defaults there: it takes a missing one for an edit by the user. It
-        refuses unknown fields only in the clients, and fills in their defaults itself.
-        """
-        clients = [client.without_defaults() for client in self.clients]
-        return self.manifest() | {"clients": clients}
 
     @property
     def client_names(self) -> tuple[str, ...]:

@@ -151,7 +151,7 @@ async def _subtract_current_values(client: Client, plan: Plan, demand: Demand) -
 
 
 async def _ask_members(client: Client) -> list[tuple[int, RoomView]]:
-    """The revision and the room of each member that reports them. Release 0.2.0 does not."""
+    """The revision and the room of each member that reports them."""
     chain = chain_of(client)
     async with open_session() as http:
         statuses, _ = await ask_statuses(

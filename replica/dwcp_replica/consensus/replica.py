@@ -20,7 +20,7 @@ from dwcp.wire.chain import Certificate, EntryHeader
 from dwcp.wire.constants import CLUSTER_VERSION
 from dwcp.wire.envelope import Envelope
 from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain, RecordsPage
-from dwcp.wire.records import EpochRecord, Member, version_problem
+from dwcp.wire.records import EpochRecord, Member, new_version_problem
 from dwcp.wire.signing import Signer, Verifier
 from dwcp.wire.sites import SitesOrder
 from dwcp_replica.consensus import restore
@@ -672,7 +672,8 @@ class Replica:
     def _begin_epoch(self, certified: CertifiedRecord) -> None:
         """Leave the current epoch, and enter the epoch that `certified` describes."""
         core = self._core
-        if problem := version_problem(certified.record.version, self._manager.versions.supported):
+        supported = self._manager.versions.supported
+        if problem := new_version_problem(certified.record.version, supported):
             core.halt(problem, is_outdated=True)
             return
         succession.adopt_start(core, certified)

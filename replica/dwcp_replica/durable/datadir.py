@@ -12,8 +12,7 @@ replaced under a new name. Only a running member can repair files, because it kn
 - `wal/`: the write-ahead log
 - `genesis.msgpack`: the genesis
 - `log-opened`: created when the log is first used. From then on, an empty `wal/` means data loss.
-- `cluster-version-N`: keeps older versions of DWCP from starting. They would mistake files in a
-  newer format for damaged files.
+- `cluster-version-N`: see version_marker.py
 - `results`: only with a custom state machine (node/results_file.py)
 - `invitation.msgpack`: only if the member joined later
 - `removed.json`: only if the member was removed. It names the first epoch without the member.
@@ -31,11 +30,13 @@ from msgspec import Struct
 
 from dwcp import system
 from dwcp.identity import Ed25519Signer, KeyFileError
+from dwcp.wire.constants import CLUSTER_VERSION_MIN
 from dwcp.wire.records import (
     OTHER_FORMAT,
     SignedGenesis,
     decode_genesis,
     has_other_format,
+    new_version_problem,
     version_problem,
 )
 from dwcp_replica.durable import rekey
@@ -52,6 +53,7 @@ from dwcp_replica.durable.files import disk_errors, has_content, write_all
 from dwcp_replica.durable.rekey import MEMBER as _MEMBER
 from dwcp_replica.durable.rekey import MemberFile, write_member
 from dwcp_replica.durable.space import SPARE
+from dwcp_replica.durable.version_marker import marked_version, marker_name
 from dwcp_runtime import self_signed
 from dwcp_runtime.files import DRAFTS, PRIVATE, PUBLIC, make_directory, replace_file, sync_directory
 from dwcp_runtime.gitignore import GITIGNORE, ignore_data_directory
@@ -63,7 +65,6 @@ _INVITATION: Final = "invitation.msgpack"
 _REMOVED: Final = "removed.json"
 _WAL: Final = "wal"
 _LOG_OPENED: Final = "log-opened"
-_VERSION: Final = "cluster-version-"
 _KEYS: Final = ("identity.key", "tls.key", "tls.crt")
 _BEFORE_MEMBER: Final = frozenset({_LOCK, _REFUSALS, _WAL, *_KEYS, GITIGNORE, "lost+found"})
 """The files that may exist after an interrupted first start."""
@@ -236,9 +237,11 @@ class DataDirectory:
 
     def note_version(self, version: int) -> None:
         """Save the cluster version. Raises DiskFailure, or ForeignDirectory if it is too new."""
-        if problem := version_problem(version):
+        if problem := new_version_problem(version):
             raise ForeignDirectory(f"{self.path}: {problem}")
-        self._mark(f"{_VERSION}{version}")
+        # A new member begins at the genesis, whose version may be one that we no longer run. With
+        # that mark, it could not restart until it has caught up.
+        self._mark(marker_name(max(version, CLUSTER_VERSION_MIN)))
 
     def _mark(self, name: str) -> None:
         if not (self.path / name).exists():
@@ -325,9 +328,8 @@ def check_version(path: Path) -> None:
 
 def check_cluster_version(path: Path) -> None:
     """Raise ForeignDirectory if the member's cluster has a version that this code lacks."""
-    numbers = (marker.name.removeprefix(_VERSION) for marker in path.glob(f"{_VERSION}*"))
-    version = max((int(number) for number in numbers if number.isdecimal()), default=1)
-    if problem := version_problem(version):
+    version = marked_version(path)
+    if version is not None and (problem := version_problem(version)):
         raise ForeignDirectory(f"{path}: {problem}")
 
 

@@ -22,6 +22,7 @@ from typing import Any, Final, Literal
 from msgspec.structs import replace
 
 from dwcp.wire.audit import NO_ARCHIVE, TrailPosition
+from dwcp.wire.constants import CLUSTER_VERSION
 from dwcp.wire.quorum import liars, quorum
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.status import (
@@ -292,6 +293,7 @@ def _of_running(running: RunningReplica) -> dict[str, Any]:
         "disk_stalled": running.engine.is_disk_stalled,
         "clock_ms": running.engine.core.clock_ms,
         "cluster_version": status.record.version,
+        "cluster_version_max": CLUSTER_VERSION,
         "machine_version_needed": _machine_version_needed(running),
         "divergence": running.engine.comparison.divergence,
         "mute": status.mute,

@@ -133,9 +133,6 @@ def _import_backup(
         # The backup must also match the genesis. Otherwise the file server could choose this
         # member's state by sending a different valid backup.
         _check_origin(origin, importer.origin)
-        # An older operator can give the new genesis a lower cluster version than the backup has.
-        # Older code must refuse this state all the same.
-        directory.note_version(importer.epoch_record(origin.epoch).version)
         importer.settle(signed.record)
         state.sync()
     finally:

@@ -241,7 +241,5 @@ def test_counts_and_depth_are_checked_before_anything_is_built() -> None:
         replace(image, root=nested(MAX_DEPTH + 1)),
     ):
         with pytest.raises(msgspec.DecodeError, match="memory|deeply"):  # noqa: RUF043
-            decode_image(compress_image(msgspec.msgpack.encode(lie)), lambda: 1)
-    decode_image(
-        compress_image(msgspec.msgpack.encode(replace(image, root=nested(MAX_DEPTH)))), lambda: 1
-    )
+            decode_image(compress_image(msgspec.msgpack.encode(lie)))
+    decode_image(compress_image(msgspec.msgpack.encode(replace(image, root=nested(MAX_DEPTH)))))

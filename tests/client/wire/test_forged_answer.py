@@ -107,4 +107,3 @@ def test_the_newest_record_decides() -> None:
     assert convicted(PROOF, Members(7).genesis) is None
     assert convicted(PROOF, replace(genesis, members=genesis.members[1:])) is None
     assert convicted(PROOF, replace(genesis, trust="Crash")) is None
-    assert convicted(PROOF, replace(genesis, version=1)) is None

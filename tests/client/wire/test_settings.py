@@ -34,7 +34,7 @@ def later() -> Iterator[ModuleType]:
     del sys.modules["later_records"]
 
 
-def test_version_1_has_exactly_these_settings() -> None:
+def test_all_versions_have_exactly_these_settings() -> None:
     """If this fails for a new setting, add it to ADDED_IN."""
     assert list(VALUES) == [
         "checkpoint_interval",

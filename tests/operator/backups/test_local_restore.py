@@ -204,7 +204,7 @@ def test_a_manifests_own_bootstrap_is_ignored_but_remembered(tmp_path: Path) -> 
     written, warnings = restore(tmp_path, Cluster("a"), wanted)
     assert "spec.bootstrap is ignored" in warnings
     applied = json.loads(written["metadata"]["annotations"][APPLIED_ANNOTATION])
-    assert applied == wanted.spec.as_applied()
+    assert applied == wanted.spec.without_defaults()
 
 
 @pytest.mark.thorough

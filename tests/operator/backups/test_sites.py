@@ -19,6 +19,7 @@ from dwcp_operator.backups.sites import has_signed
 from dwcp_operator.backups.sources import Sources
 from support.client.members import signer
 from support.replica.site_keys import sites_genesis
+from support.stored_data import RAISED
 
 
 def genesis_signed_by(name: str) -> EpochRecord:
@@ -46,7 +47,7 @@ def test_a_copied_list_proves_nothing_without_its_members() -> None:
 
 @pytest.mark.thorough
 def test_the_restore_pod_needs_a_key_that_took_part_or_the_genesis(tmp_path: Path) -> None:
-    (backup,) = Path(__file__).parents[2].glob("release/fixtures/0.2.0/sites-backup/*.dwcpbackup")
+    (backup,) = RAISED.glob("sites-backup/*.dwcpbackup")
     names = (str(backup), str(backup))
     file = tmp_path / "joined"
     without_genesis = Sources(load_history(None), print)

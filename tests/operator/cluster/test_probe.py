@@ -191,7 +191,7 @@ def identity(
     prover: Ed25519Signer = SIGNERS[1],
     token: bytes = TOKEN,
 ) -> Handler:
-    bare = Identity(name, signer.public_key, b"c" * 32, bytes(64), bytes(32))
+    bare = Identity.signed(name, b"c" * 32, signer, None)
     claim = bare.claim()
     shown = msgspec.structs.replace(
         bare, proof=prover.sign(claim), mac=hmac.digest(token, claim, hashlib.sha256)
@@ -240,9 +240,8 @@ async def reported_version(**changes: Any) -> int:
     return shown.cluster_version
 
 
-async def test_only_version_1_needs_no_signature() -> None:
+async def test_a_signed_version_is_believed() -> None:
     assert await reported_version() == CLUSTER_VERSION
-    assert await reported_version(cluster_version=1, version_proof=None) == 1
 
 
 @pytest.mark.parametrize(
@@ -252,6 +251,7 @@ async def test_only_version_1_needs_no_signature() -> None:
         {"cluster_version": CLUSTER_VERSION - 1},
         {"cluster_version": 2**64},
         {"version_proof": None},
+        {"version_proof": None, "cluster_version": 1},
         {"version_proof": Identity.signed("demo-1", b"c" * 32, SIGNERS[2], TOKEN).version_proof},
     ],
 )

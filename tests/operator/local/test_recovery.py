@@ -47,7 +47,7 @@ from support.stored_data import FOLDER, unpacked
 
 pytestmark = pytest.mark.thorough
 
-RELEASE = FOLDER / "0.2.0"
+RELEASE = FOLDER / "0.3.0"
 (BACKUP,) = map(str, RELEASE.glob("plain/*.dwcpbackup"))
 MEMBERS = tuple(f"quickstart-{number}" for number in range(4))
 LOWEST_HASH = bytes(32)

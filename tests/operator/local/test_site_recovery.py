@@ -16,11 +16,11 @@ from dwcp_operator.local.restore import check_backup
 from dwcp_operator.resource.cluster import ClusterSpec, DWCPCluster
 from dwcp_operator.resource.sites import PolicyOrigin
 from dwcp_operator.secret_store import new_key
-from support.stored_data import FOLDER, unpacked_sites
+from support.stored_data import RAISED, unpacked_sites
 
 pytestmark = pytest.mark.thorough
 
-RELEASE = FOLDER / "0.2.0"
+RELEASE = RAISED
 (BACKUP,) = map(str, RELEASE.glob("sites-backup/*.dwcpbackup"))
 
 

@@ -1,13 +1,10 @@
-"""What a member's volume holds after a restore."""
+"""A member restores a backup onto its volume."""
 
 from contextlib import closing
 from pathlib import Path
 
-from msgspec.structs import replace
-
 from dwcp.identity import Ed25519Verifier
 from dwcp.trusted_history import TrustedHistory
-from dwcp.wire.constants import CLUSTER_VERSION
 from dwcp.wire.records import SignedGenesis
 from dwcp_replica.durable.datadir import DataDirectory
 from dwcp_replica.node.config import NodeConfig
@@ -18,13 +15,13 @@ from dwcp_sim.world.memory_records import MemoryRecords
 from support.backups.ledger import Ledger, save
 
 
-async def test_a_volume_keeps_the_cluster_version_of_its_backup(tmp_path: Path) -> None:
+async def test_a_restore_reports_its_progress(tmp_path: Path) -> None:
     old = Ledger()
     parts = old.log()
     importer = Importer(MemoryRecords(), Ed25519Verifier(), TrustedHistory(old.hash), lambda _: 100)
     for part in parts:
         importer.take(part)
-    genesis = SignedGenesis(replace(old.record, version=1), bytes(64), (), importer.origin)
+    genesis = SignedGenesis(old.record, bytes(64), (), importer.origin)
     address = ("127.0.0.1", 0)
     config = NodeConfig(tmp_path / "member", "demo-0", "demo", "default", address, address)
     config.data.mkdir()
@@ -35,4 +32,3 @@ async def test_a_volume_keeps_the_cluster_version_of_its_backup(tmp_path: Path) 
         await restore(directory, genesis, str(backup), config, reports.append)
     size_bytes = backup.stat().st_size
     assert Progress("restoring the backup", size_bytes, size_bytes) in reports
-    assert (config.data / f"cluster-version-{CLUSTER_VERSION}").exists()

@@ -21,7 +21,6 @@ from support.store.driver import ALICE, GENESIS, NOW_MS, envelope, open_envelope
 from support.store.failing import Flaky, fail_to_put
 from support.store.machines import BANK_1, Bank, with_machine
 
-RECORD = replace(GENESIS, version=2)
 FIRST = envelope(1, 1, PutRequest(b"k", b"1"))
 SECOND = envelope(1, 2, PutRequest(b"k", b"2"))
 UPDATED_WHILE_WAITING = """
@@ -42,7 +41,7 @@ def execute(store: Store, *envelopes: Envelope) -> tuple[Outcome, ...]:
     return store.apply(store.applied_index + 1, batch, entry_hash)
 
 
-def started(record: EpochRecord = RECORD, release: str | None = None) -> Store:
+def started(record: EpochRecord = GENESIS, release: str | None = None) -> Store:
     store = Store(record, records=Flaky(), release=release)
     execute(store, open_envelope(1))
     return store
@@ -52,7 +51,7 @@ def test_a_restarted_member_has_the_same_basis_from_its_first_entry_on() -> None
     running = started()
     running.seal()
     running.commit()
-    restarted = Store(RECORD, records=MemoryRecords(running.storage.committed))
+    restarted = Store(GENESIS, records=MemoryRecords(running.storage.committed))
     assert restarted.basis == b""
     (outcome,) = execute(running, FIRST)
     assert outcome.basis
@@ -60,9 +59,8 @@ def test_a_restarted_member_has_the_same_basis_from_its_first_entry_on() -> None
     assert restarted.basis == running.basis != b""
 
 
-@pytest.mark.parametrize("record", [GENESIS, replace(RECORD, trust="Crash")])
-def test_there_is_no_basis_in_version_1_or_under_crash_trust(record: EpochRecord) -> None:
-    store = started(record)
+def test_there_is_no_basis_under_crash_trust() -> None:
+    store = started(replace(GENESIS, trust="Crash"))
     assert execute(store, FIRST)[0].basis == store.basis == b""
 
 
@@ -88,7 +86,7 @@ def test_the_release_is_that_of_the_running_code_and_not_of_the_files(tmp_path: 
 
 def test_another_record_with_the_same_epoch_has_another_basis() -> None:
     store = started()
-    store.enter(replace(RECORD, clients=()))
+    store.enter(replace(GENESIS, clients=()))
     assert store.basis != started().basis
 
 
@@ -148,7 +146,7 @@ def test_a_machine_changes_the_basis_only_if_it_is_not_deterministic(
     bases = []
     for fee in (0, 0, 1):
         monkeypatch.setattr(Bank, "fee", fee)
-        store = started(with_machine(RECORD, BANK_1))
+        store = started(with_machine(GENESIS, BANK_1))
         (command,) = execute(store, envelope(1, 1, Command(b"5")))
         (later,) = execute(store, SECOND)
         bases.append({command.basis, later.basis, store.basis})
@@ -167,8 +165,8 @@ def test_commands_that_the_quota_refuses_in_another_order_change_the_basis(
         return b""
 
     monkeypatch.setattr(Bank, "apply", write)
-    settings = replace(RECORD.settings, machine=BANK_1, quota_bytes=quota_bytes)
-    stores = [started(replace(RECORD, encoded_settings=settings.encoded())) for _ in range(2)]
+    settings = replace(GENESIS.settings, machine=BANK_1, quota_bytes=quota_bytes)
+    stores = [started(replace(GENESIS, encoded_settings=settings.encoded())) for _ in range(2)]
     commands = envelope(1, 1, Command(b""), Command(b""))
     (first,) = execute(stores[0], commands)
     (second,) = execute(stores[1], commands)

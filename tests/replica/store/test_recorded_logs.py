@@ -12,7 +12,7 @@ import pytest
 from msgspec import msgpack
 
 from dwcp.wire.audit import Detail
-from dwcp.wire.constants import CLUSTER_VERSION
+from dwcp.wire.constants import CLUSTER_VERSION, CLUSTER_VERSION_MIN
 from dwcp.wire.operations import Operation, Result
 from dwcp.wire.reasons import ADMISSION_ONLY, Reason
 from support.logs import images
@@ -25,9 +25,9 @@ CURRENT = files_in(FOLDER / str(CLUSTER_VERSION))
 
 def as_parameter(path: Path) -> object:
     """`make test` replays one log of each later version, or each would slow it down."""
-    version = path.parent.name
+    version = int(path.parent.name)
     scenario = path.name.removesuffix(SUFFIX)
-    is_quick = scenario != "all_leases" if version == "1" else scenario == "drawn"
+    is_quick = scenario != "all_leases" if version == CLUSTER_VERSION_MIN else scenario == "drawn"
     marks = [] if is_quick else [pytest.mark.thorough]
     return pytest.param(path, id=f"{version}/{path.name}", marks=marks)
 
@@ -37,7 +37,7 @@ def test_each_entry_has_its_recorded_results_and_digest(path: Path) -> None:
     assert first_difference(load(path)) is None, "see docs/design/versions.md"
 
 
-@pytest.mark.parametrize("version", range(1, CLUSTER_VERSION + 1))
+@pytest.mark.parametrize("version", range(CLUSTER_VERSION_MIN, CLUSTER_VERSION + 1))
 def test_the_edits_of_a_document_give_the_recorded_images(version: int) -> None:
     path = FOLDER / str(version) / images.FILE_NAME
     edits = msgpack.decode(path.read_bytes(), type=images.Edits)

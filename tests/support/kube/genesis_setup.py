@@ -34,7 +34,7 @@ from support.kube.subjects import resource
 
 SIGNERS = {f"demo-{i}": Ed25519Signer(bytes([i + 1]) * 32) for i in range(4)}
 IDENTITIES = {
-    name: Identity(name, signer.public_key, name.encode().ljust(32, b"c"), bytes(64), bytes(32))
+    name: Identity.signed(name, name.encode().ljust(32, b"c"), signer, None)
     for name, signer in SIGNERS.items()
 }
 NO_HTTP = cast(aiohttp.ClientSession, None)

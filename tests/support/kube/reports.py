@@ -5,10 +5,13 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+from dwcp.wire.constants import CLUSTER_VERSION
 from dwcp.wire.status import StoreView
 from dwcp_operator.plan.observation import Report
 
 _HEALTHY = Report(
+    cluster_version=CLUSTER_VERSION,
+    cluster_version_max=CLUSTER_VERSION,
     epoch=0,
     view=1,
     active=True,

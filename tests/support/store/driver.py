@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from dwcp.identity import Ed25519Signer
+from dwcp.wire.constants import CLUSTER_VERSION
 from dwcp.wire.envelope import Envelope, EnvelopeBody, decode_results, envelope_signing_bytes
 from dwcp.wire.operations import OpenSession, Operation, Result, SessionOpened
 from dwcp.wire.records import ClientIdentity, EpochRecord, Member, Settings, start_hash
@@ -48,7 +49,7 @@ def make_genesis() -> EpochRecord:
         start_index=0,
         start_hash=start_hash(cluster_id),
         leader=0,
-        version=1,
+        version=CLUSTER_VERSION,
     )
 
 

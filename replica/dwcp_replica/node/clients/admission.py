@@ -235,7 +235,7 @@ class Admission:
             # writes of the epoch in which the query arrived. If a new epoch has begun since then,
             # the results could be stale, so the client must ask again.
             is_outdated = is_linearizable and status.epoch != self._epoch
-            basis = self._store.basis if query.wants_basis else b""
+            basis = self._store.basis
             reply = (
                 None if is_outdated else self._query_reply(request, basis, index, revision, results)
             )

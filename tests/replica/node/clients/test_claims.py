@@ -5,7 +5,6 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from msgspec.structs import replace
 
 from dwcp.wire.forged_answer import build_proof
 from dwcp.wire.operations import RangeRequest
@@ -24,12 +23,9 @@ async def test_a_false_read_becomes_a_published_proof(tmp_path: Path) -> None:
         chain = client.checker.records
         await cluster.http.post_all(cluster.places, client.opening())
         query = client.query(RangeRequest(b"k"))
-        for_old_clients = await cluster.http.post(cluster.places[0], query)
-        assert for_old_clients.basis == b""
 
         async def accuse() -> bool:
-            asking = replace(query, wants_basis=True)
-            replies = [await cluster.http.post(place, asking) for place in cluster.places]
+            replies = [await cluster.http.post(place, query) for place in cluster.places]
             proof = build_proof(chain, replies[3], replies[:3])
             if proof is not None:
                 cluster.running[cluster.places[0].name].running.engine.inbox.put(Accuse(proof))

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from dwcp.errors import DWCPError
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
+from dwcp.wire.constants import CLUSTER_VERSION
 from dwcp.wire.epoch_chain import (
     CertifiedRecord,
     RecordChain,
@@ -119,12 +120,16 @@ class Members:
             self._kube.set_condition("pods", pod, "Ready", holds=name in ready)
 
     def _decide(self, order: AdminOrder) -> None:
-        assert self.chain is not None
-        before = self.chain.current
         changes = {
             name: getattr(order, name, None) for name in ("members", "clients", "encoded_settings")
         }
-        record = successor(before, **{name: new for name, new in changes.items() if new})
+        self.begin_epoch(**{name: new for name, new in changes.items() if new})
+
+    def begin_epoch(self, **changes: Any) -> None:
+        """Certify a record that differs from the current one in these fields."""
+        assert self.chain is not None
+        before = self.chain.current
+        record = successor(before, **changes)
         scope = scope_of(self.chain.genesis, before)
         signed = slot_signing_bytes(scope, "slot-commit", before.epoch, 1, record.hash())
         votes = tuple(
@@ -172,7 +177,7 @@ class Members:
         if route == "GET origin":
             return 200, msgspec.msgpack.encode(self.origin), {}
         if route == "GET version":
-            return 404, b"", {}  # like the server of 0.2.0
+            return 200, str(CLUSTER_VERSION).encode(), {}
         if route == "GET loss":
             return 200, f"writes after entry {self.origin.index} are lost".encode(), {}
         disk = self._running[pod["metadata"]["name"]]

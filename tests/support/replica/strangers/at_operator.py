@@ -64,11 +64,8 @@ def shown_to_the_operator() -> list[Target]:
     def take_identity(body: bytes) -> str:
         decoded = run_without_loop(Canned(body).identity(TOKEN, None))
         genuine = msgspec.json.decode(identity, type=Identity)
-        if decoded == genuine:
-            return "same"
-        # With neither a version nor its proof, the report is that of version 0.2.0.
-        assert decoded == msgspec.structs.replace(genuine, cluster_version=1, version_proof=None)
-        return "of no consequence"
+        assert decoded == genuine
+        return "same"
 
     def take_status(body: bytes) -> str:
         run_without_loop(Canned(body, sign).report(genesis, "now"))
