@@ -275,6 +275,16 @@ const ADVICE: Record<string, Omit<Banner, "message">> = {
     title: "This site is not part of the cluster",
     next: "Its members and clients have no access.",
   },
+  "VersionBehind True HeldBack": {
+    tone: "warn",
+    title: "The cluster still follows the rules of an older release",
+    next: "Update, start or replace the members that hold it back. Until then, you can roll the update back.",
+  },
+  "VersionBehind True": {
+    tone: "info",
+    title: "The cluster version is about to rise",
+    next: "After that, you cannot roll the update back.",
+  },
   "NodesSpread False": {
     tone: "warn",
     title: "One node holds too many members",

@@ -18,6 +18,7 @@ from dwcp_operator.status.availability import (
     judge_quorum_at_risk,
 )
 from dwcp_operator.status.capacity import judge_limit_reached, judge_store_full
+from dwcp_operator.status.cluster_version import judge_version_behind
 from dwcp_operator.status.degraded import judge_degraded
 from dwcp_operator.status.impairments import describe
 from dwcp_operator.status.phrases import (
@@ -73,6 +74,7 @@ def _judge_all(seen: Situation) -> Iterator[tuple[ConditionType, Verdict]]:
     yield "LimitReached", judge_limit_reached(seen)
     yield "Consistent", judge_consistent(seen)
     yield "Impaired", _judge_impaired(seen)
+    yield "VersionBehind", judge_version_behind(seen)
 
 
 def _with_dns(seen: Situation, verdict: Verdict) -> Verdict:

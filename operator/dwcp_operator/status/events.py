@@ -82,6 +82,7 @@ class EventReason(StrEnum):
     STORE_FULL = "StoreFull"
     STORE_HAS_SPACE = "StoreHasSpace"
     LIMIT_REACHED = "LimitReached"
+    VERSION_BEHIND = "VersionBehind"
     ACTION_FAILED = "ActionFailed"
     FIELD_IGNORED = "FieldIgnored"
     SPEC_REFUSED = "SpecRefused"
@@ -200,6 +201,8 @@ SUSPICION_S: Final = 30.0
 
 This is longer than PATIENCE_S, because peers keep suspecting a member for a while after a restart.
 """
+VERSION_BEHIND_S: Final = 600.0
+"""How long the cluster version may be behind before we warn. An ordinary update takes less."""
 _OUTAGE: Final = (EventReason.UNAVAILABLE, "")
 _EXPECTED: Final = (Reason.BOOTSTRAPPING, Reason.STARTING_MEMBERS, Reason.HIBERNATED)
 
@@ -302,6 +305,10 @@ def _problems(status: ClusterStatus) -> Iterator[_Problem]:
     if limits is not None and limits.status == "True":
         note = f"{limits.reason}: {limits.message}"
         yield _Problem(EventReason.LIMIT_REACHED, limits.reason, note, PATIENCE_S)
+    version = shown.get("VersionBehind")
+    if version is not None and version.status == "True" and not is_planned:
+        note = f"{version.reason}: {version.message}"
+        yield _Problem(EventReason.VERSION_BEHIND, "", note, VERSION_BEHIND_S)
     if degraded.status == "True":
         note = f"{degraded.reason}: {degraded.message}"
         is_certain = degraded.reason != Reason.MEMBERS_NOT_READY

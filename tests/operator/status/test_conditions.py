@@ -114,6 +114,7 @@ def test_a_healthy_cluster_has_healthy_conditions() -> None:
         "LimitReached": ("False", "WithinLimits"),
         "Consistent": ("True", "NoContradiction"),
         "Impaired": ("False", "NotImpaired"),
+        "VersionBehind": ("False", "VersionCurrent"),
     }
 
 
