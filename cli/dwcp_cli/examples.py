@@ -18,7 +18,6 @@ EXAMPLES: Final[dict[str, list[str]]] = {
     "mode": ["Internet", "Auto"],
     "scale": ["--replicas 7"],
     "status": ["--watch", "--data ./staging -o yaml"],
-    "top": ["--data ./staging"],
     "put": [
         "greeting hello",
         "balance -5",

@@ -60,7 +60,6 @@ SECTIONS: Final[Sections] = {
     },
     "Monitor and troubleshoot": {
         "status": Lazy("cluster.status:status", "Show members, mode and health."),
-        "top": Lazy("diagnostics.top:top", "Watch members, speed and events live."),
         "links": Lazy("diagnostics.links:links", "Show or predict the latency between members."),
         "evidence": Lazy(
             "diagnostics.evidence:evidence", "Show, export and verify proofs that a member lied."

@@ -61,7 +61,6 @@ NOT_FOLLOWED = {
         "cli/cluster/admin.py: admin verify-chain",
         "cli/cluster/lifecycle.py: admin client export",
         "cli/data/txn_syntax.py: txn",
-        "cli/diagnostics/top.py: top",
         "client/testing.py: pytest-fixture",
         "client/wire/records.py: migrate",
         "console/standalone.py: kubectl console",
@@ -108,7 +107,6 @@ NOT_FOLLOWED = {
         "cli/plugin/changes.py: kubectl status",
         "cli/plugin/cluster.py: kubectl hibernate",
         "cli/plugin/cluster.py: kubectl status",
-        "cli/plugin/top.py: kubectl status",
         "operator/kube/recovery_request.py: kubectl hibernate",
     },
     GUIDES: {
@@ -120,7 +118,6 @@ NOT_FOLLOWED = {
         "operator/backups/errors.py: migrate",
         "operator/local/control.py: down",
     },
-    "tests/cli/cluster/test_lifecycle.py": {"cli/diagnostics/top.py: status"},
     "tests/cli/cluster/test_recover.py": {
         "cli/cluster/recover.py: backup restore",
         "client/directory.py: recover",

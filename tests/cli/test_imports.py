@@ -42,7 +42,6 @@ MAY_LOAD: Final[dict[str, set[str]]] = {
     "undo": {"aiohttp", "dwcp_operator", "sqlite3"},
     "audit": {"aiohttp", "dwcp_operator"},
     "archive": {"aiohttp", "dwcp_operator"},
-    "top": {"aiohttp", "dwcp_operator", "psutil", "rich"},
 }
 """The packages that each command's module may load. Unlisted modules may load none."""
 

@@ -147,7 +147,7 @@ def _condition_rows(conditions: Sequence[Mapping[str, str]]) -> list[tuple[str, 
     return rows
 
 
-def sites_table(sites: Sequence[Mapping[str, Any]]) -> str:
+def _sites_table(sites: Sequence[Mapping[str, Any]]) -> str:
     """Lay out the sites as a table, with the round-trip times between them."""
     names = [site["name"] for site in sites if site["joined"]]
 
@@ -176,7 +176,7 @@ def _print_sites(policy: Mapping[str, Any] | None, sites: Sequence[Mapping[str, 
     lines += [f"  {change}" for change in policy.get("changes", ())]
     problems = (site["problem"] for site in sites if site.get("problem"))
     lines += [problem for problem in problems if problem not in pending]
-    click.echo("\n".join([sites_table(sites), "", *map(cell_text, lines), ""]))
+    click.echo("\n".join([_sites_table(sites), "", *map(cell_text, lines), ""]))
 
 
 def _describe_disk(disk: Mapping[str, Any]) -> str:

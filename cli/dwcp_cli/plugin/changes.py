@@ -155,7 +155,7 @@ def _store(cluster: KubeCluster, like: str | None) -> Object:
         raise KubeError(EXIT_BAD_INPUT, str(error)) from None
 
 
-def save(cluster: KubeCluster, change: ClusterChange) -> Resource:
+def _save(cluster: KubeCluster, change: ClusterChange) -> Resource:
     """Check and store a change. Returns the resource as it was before. Raises KubeError."""
 
     def current() -> Resource:
@@ -183,7 +183,7 @@ def _make(
     cluster: KubeCluster, change: ClusterChange, timeout_s: float | None, *, no_wait: bool
 ) -> None:
     """Save a change, and wait until it is done."""
-    before = save(cluster, change)
+    before = _save(cluster, change)
     is_done = partial(change.is_done, before)
     see = "see " + cluster.command_line(f"dwcp status {cluster.name}")
     if no_wait:

@@ -31,7 +31,6 @@ SECTIONS: Final[Sections] = {
     },
     "Monitor and troubleshoot": {
         "status": Lazy("diagnostics:status", "Show members, mode and health."),
-        "top": Lazy("top:top", "Watch members, speed and events live."),
         "logs": Lazy("logs:logs", "Print the logs of all members."),
         "console": Lazy("servers:console", "Serve the web console on a local port."),
         "audit": Lazy("audit:audit", "List who changed what."),
@@ -54,7 +53,6 @@ SECTIONS: Final[Sections] = {
 COMMANDS: Final = {name: lazy for section in SECTIONS.values() for name, lazy in section.items()}
 EXAMPLES: Final = {
     "status": ["demo --watch", "demo -n prod -o yaml"],
-    "top": ["demo"],
     "logs": ["demo --follow --tail 10"],
     "put": ["demo greeting hello"],
     "get": ["demo greeting", "demo web/ --prefix --client web"],

@@ -1,1 +1,1 @@
-"""Collects the data that `dwcp status`, `dwcp top` and `dwcp report` show."""
+"""Collects the data that `dwcp status` and `dwcp report` show."""

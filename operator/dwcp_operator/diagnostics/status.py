@@ -11,10 +11,9 @@ from __future__ import annotations
 
 import asyncio
 import json
-import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
@@ -37,7 +36,7 @@ def is_available(status: dict[str, Any]) -> bool:
     return any(c["type"] == "Available" and c["status"] == "True" for c in status["conditions"])
 
 
-def is_clients_directory(data_dir: Path) -> bool:
+def _is_clients_directory(data_dir: Path) -> bool:
     """True if the directory holds only a client's files, and is not a cluster's own directory."""
     return (data_dir / "genesis.msgpack").exists() and not (data_dir / "cluster.json").exists()
 
@@ -48,25 +47,16 @@ def status_reader(data_dir: Path) -> Iterator[Callable[[], dict[str, Any]]]:
 
     Both this context manager and the function can raise AdminError.
     """
-    if not is_clients_directory(data_dir):
+    if not _is_clients_directory(data_dir):
         yield lambda: local_status(data_dir)
         return
     from dwcp_operator.diagnostics.client_view import ClientView
 
     view = ClientView(data_dir)
-    # `dwcp top` has its own event loop, and calls `read` from other threads. Passing `loop_factory`
-    # prevents the runner from replacing the current event loop.
-    runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)
-    lock = threading.Lock()
-
-    def read() -> dict[str, Any]:
-        with lock:
-            return runner.run(view.status())
-
-    try:
-        yield read
-    finally:
-        with lock, closing(runner):
+    with asyncio.Runner() as runner:
+        try:
+            yield lambda: runner.run(view.status())
+        finally:
             runner.run(view.close())
 
 

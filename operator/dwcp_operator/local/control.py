@@ -412,7 +412,7 @@ async def run_here(
             on_available(status)
 
     def log(line: str) -> None:
-        """Print an event, and append it to the log for `dwcp top` and `dwcp report`."""
+        """Print an event, and append it to the log for `dwcp report`."""
         with suppress(OSError, ValueError):  # the disk is full, or a cancellation closed the file
             log_file.write(f"{utc_now()} {line}\n".encode())
         with suppress(OSError):  # nobody reads our output any more

@@ -19,7 +19,6 @@ import pytest
 from dwcp import Client
 from dwcp.net.http import open_session
 from dwcp.wire.operations import AlarmRequest
-from dwcp_cli.diagnostics.top import ClientSource
 from dwcp_operator.cluster import observer
 from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.request_check import RequestCheck
@@ -66,10 +65,9 @@ def test_a_client_sees_the_status_and_collects_a_report(shared: Local, tmp_path:
     client.wait("available", lambda: client.condition("Available")["status"] == "True")
     assert client.names() == shared.names()
     with status_reader(client.root) as read_status:
-        source = ClientSource(client.root, read_status)
-        assert source.status()["summary"] in source.new_events()[-1]
+        assert read_status()["summary"]
         connections = set(psutil.Process().net_connections())
-        source.status()
+        read_status()
         kept = connections.intersection(psutil.Process().net_connections())
         assert len(kept) >= len(shared.names())
     client.here("report", "--to", str(tmp_path / "r.tar.gz"))

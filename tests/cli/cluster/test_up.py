@@ -273,7 +273,7 @@ def test_up_in_the_foreground_stops_its_members_on_a_signal(
         assert process.wait(15) == 0, out.read_text()
         assert not any(alive(pid) for pid in pids)
         assert "all members stopped" in out.read_text()
-        assert "all members stopped" in cluster.log(), "`dwcp top` and `dwcp report` read it"
+        assert "all members stopped" in cluster.log(), "`dwcp report` reads it"
     finally:
         process.kill()
         process.wait(10)

@@ -16,8 +16,8 @@ from dwcp_cli.examples import walk
 from dwcp_cli.group import dwcp
 
 SITES = Path(__file__).parents[3] / "examples" / "sites.yaml"
-NO_RESULT = {"top", "demo", "completion", "gateway", "console", "migrate proxy", "backup serve"}
-"""Servers, live views and a shell script."""
+NO_RESULT = {"demo", "completion", "gateway", "console", "migrate proxy", "backup serve"}
+"""Servers, the demo and a shell script."""
 NO_RESULT.add("backup keygen")  # only writes the file that it is given
 NO_RESULT.add("pytest-fixture")  # answers only the pytest plugin
 

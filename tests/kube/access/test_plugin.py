@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
-import os
 import re
-import select
 import signal
 import tarfile
 from collections.abc import Iterator
@@ -155,33 +153,6 @@ def test_the_console_needs_its_key_and_shows_the_members(admin: User, cluster: C
         cluster.sandbox.wait_until(missing)
         assert "demo-4" in ask("preview", {"kind": "replace", "value": "demo-1"})
         assert console.addresses() == {"127.0.0.1"}
-
-
-def test_top_shows_the_speed_and_events(admin: User, cluster: Cluster) -> None:
-    screen, terminal = os.openpty()
-    admin.environment |= {"TERM": "xterm", "COLUMNS": "160", "LINES": "50"}
-    shown = bytearray()
-    wanted = (b"demo-3", b"for a commit", b"Hand over", b"Z ")
-
-    def missing() -> str:
-        while select.select([screen], [], [], 0)[0]:
-            shown.extend(os.read(screen, 65536))
-        assert top.poll() is None, shown[-3000:].decode(errors="replace")
-        return ", ".join(text.decode() for text in wanted if text not in shown)
-
-    with admin.start("top demo", stdin=terminal, stdout=terminal, stderr=terminal) as top:
-        try:
-            cluster.sandbox.wait_until(missing)
-            os.write(screen, b"q")
-            while top.poll() is None:
-                if select.select([screen], [], [], 0.1)[0]:
-                    os.read(screen, 65536)
-        finally:
-            top.kill()
-            os.close(screen)
-            os.close(terminal)
-    assert top.returncode == 0
-    assert b"not shown" not in shown
 
 
 def test_a_report_contains_no_secret(admin: User, cluster: Cluster, tmp_path: Path) -> None:
