@@ -18,11 +18,11 @@ ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1 PIP_ROOT_USER_ACTION=igno
 # Only the build environment contains pip. The shipped environment does not.
 RUN python3 -m venv /build && python3 -m venv --without-pip /opt/dwcp
 WORKDIR /source
-COPY tools/requirements-image.txt tools/requirements-build.txt ./
+COPY tools/requirements.txt tools/requirements-build.txt ./
 RUN --mount=type=bind,from=wheels,target=/wheels \
     /build/bin/pip install --quiet --require-hashes --requirement requirements-build.txt && \
     /build/bin/pip --python /opt/dwcp/bin/python install --quiet --no-compile \
-        --require-hashes --requirement requirements-image.txt
+        --require-hashes --requirement requirements.txt
 # Bytecode is made here, since the root file system is read-only later. Of `kubernetes`, which has
 # thousands of modules, only those that are used.
 RUN /opt/dwcp/bin/python -m compileall -q -j 2 -x '/(kubernetes|tests?)/' /opt/dwcp/lib && \

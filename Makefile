@@ -22,7 +22,6 @@ help: ## list the targets
 
 setup: .venv/.installed ## create .venv and install DWCP into it
 setup-dev: .venv/.installed-dev ## like setup, plus the test tools
-setup-all: .venv/.installed-all ## like setup-dev, plus the optional library for CEL
 
 # The target is pip, because a .venv from `uv venv` lacks it.
 .venv/bin/pip: | venv-is-ours
@@ -51,17 +50,9 @@ INSTALL_INPUTS += $(if $(wildcard .venv/bin/pip),$(wildcard .venv/lib/*/site-pac
 	@tools/install.sh -r tools/requirements-dev.txt -r tools/requirements-build.txt
 	@touch .venv/.installed $@
 
-# Two steps, because the two locks may choose different versions of a library.
-.venv/.installed-all: $(INSTALL_INPUTS) tools/requirements-dev.txt tools/requirements-image.txt
-	@echo "installing DWCP, the test tools and CEL into .venv"
-	@tools/install.sh -r tools/requirements-image.txt -r tools/requirements-build.txt
-	@tools/install.sh -r tools/requirements-dev.txt
-	@touch .venv/.installed .venv/.installed-dev $@
-
 lock: .venv/bin/pip ## update the locked requirements
 	@$(PIP) install --require-hashes -r tools/requirements-install.txt
 	@$(LOCK) pyproject.toml --extra server -o tools/requirements.txt
-	@$(LOCK) pyproject.toml --extra server --extra cel -o tools/requirements-image.txt
 	@$(LOCK) pyproject.toml --extra server --group dev -o tools/requirements-dev.txt
 	@$(LOCK) --group audit -o tools/requirements-audit.txt
 	@$(LOCK) --group build -o tools/requirements-build.txt
@@ -90,7 +81,7 @@ deploy: ## install the operator in kubectl's current context; a remote cluster n
 undeploy: ## remove the operator, and keep all clusters and their data
 	@$(PYTHON) -m tools.deploy undeploy
 
-lint: setup-all ## check the repository: format, types, imports, links and generated files
+lint: setup-dev ## check the repository: format, types, imports, links and generated files
 	@$(BIN)/ruff format --check --quiet . || { echo "not formatted: run  $(BIN)/ruff format ."; exit 1; }
 	@$(BIN)/ruff check --quiet .
 	@$(BIN)/mypy
@@ -106,10 +97,10 @@ test: setup-dev ## every feature once, also on real processes; needs no root
 test-thorough: setup-dev ## further cases of each feature; needs no root
 	@$(PYTEST) -m "thorough and not (slow or kube or lint)"
 
-test-slow: setup-all ## planted bugs, campaigns, fuzzers and other programs, or one JOB=planted (Debian, as root)
+test-slow: setup-dev ## planted bugs, campaigns, fuzzers and other programs, or one JOB=planted (Debian, as root)
 	@PYTHONPATH=tests $(BIN)/python -m support.jobs slow $(JOB)
 
-test-kube: setup-all ## the tests on real Kubernetes, which it installs, or one JOB=main (Debian, as root)
+test-kube: setup-dev ## the tests on real Kubernetes, which it installs, or one JOB=main (Debian, as root)
 	@PYTHONPATH=tests $(BIN)/python -m support.jobs kube $(JOB)
 
 .PHONY: mutants
@@ -174,4 +165,4 @@ generate: reference ## regenerate CRDs, alert rules, reference pages, traces and
 	@$(BIN)/pytest -q tests/replica/consensus/test_traces.py --rewrite
 	@$(BIN)/dwcp sim latency --write docs/reference
 
-.PHONY: console picture help setup setup-dev setup-all lock demo kube-demo kube-down lint test test-slow test-kube bench bench-regions bench-edits bench-limits bench-all docs generate reference release
+.PHONY: console picture help setup setup-dev lock demo kube-demo kube-down lint test test-slow test-kube bench bench-regions bench-edits bench-limits bench-all docs generate reference release

@@ -4066,7 +4066,7 @@ spec:
                       required:
                       - strategy
                       x-kubernetes-validations:
-                      - message: Custom needs either a resolver (an entry point's name) or a CEL expression
+                      - message: Custom needs a resolver (an entry point's name), and no expression
                         rule: self.strategy != 'Custom' || has(self.resolver) != has(self.expression)
                       - message: only Custom takes a resolver or an expression
                         rule: self.strategy == 'Custom' || (!has(self.resolver) && !has(self.expression))
@@ -4114,8 +4114,8 @@ spec:
                           maxLength: 128
                           minLength: 1
                         expression:
-                          description: 'For Custom: a CEL expression that computes the result. The variable
-                            `values` holds the conflicting values.'
+                          description: A CEL expression, as in release 0.3.0. Use `resolver` instead.
+                            This field is refused because CEL is no longer supported.
                           type: string
                           maxLength: 4096
                           minLength: 1

@@ -100,7 +100,7 @@ def _unpack_wheels(machine: str, wheel: Path, venv: Path) -> None:
         text = script.read_text()
         code = text.split("\n", 3 if text.startswith("#!/bin/sh") else 1)[-1]
         script.write_text(f"#!/opt/dwcp/bin/python\n{code}")
-    run(*install, "--require-hashes", "--requirement=tools/requirements-image.txt")
+    run(*install, "--require-hashes", "--requirement=tools/requirements.txt")
     shutil.rmtree(library / "bin")
     for name in ("python", "python3"):
         (venv / "bin" / name).symlink_to("/usr/bin/python3")

@@ -9,7 +9,6 @@ from typing import Final, NamedTuple
 from dwcp._session import operation_queue
 from dwcp._watches import broadcast, watch_core
 from dwcp.crdt.replication import receipts
-from dwcp.documents import resolvers
 from dwcp.limits import Limit, channel, transfer
 from dwcp.limits.names import MeasuredLimit
 from dwcp.wire.constants import (
@@ -18,7 +17,6 @@ from dwcp.wire.constants import (
     AUTHOR_SESSIONS_MAX,
     BASE_VALUES_MAX,
     CLIENT_PREFIXES_MAX,
-    EXPRESSION_MAX,
     FRONTIER_DOCUMENTS_MAX,
     HELD_ARCHIVES_MAX,
     MAX_DEPTH,
@@ -515,9 +513,8 @@ ROWS: Final = (
     ),
     Row(
         "resolving a conflict",
-        f"CEL: {_size(EXPRESSION_MAX)} and {resolvers.STEPS_MAX:,} "
-        f"[steps](documents.md#limits). `ThreeWayMerge`: {MERGE_STEPS_MAX:,} steps, and a "
-        f"common base for {BASE_VALUES_MAX:,} values",
+        f"`ThreeWayMerge`: {MERGE_STEPS_MAX:,} [steps](documents.md#limits), and a common base for "
+        f"{BASE_VALUES_MAX:,} values",
         "conflicts between large values",
         "The last write shows, and the conflict counts as failed",
         "Use smaller values",

@@ -70,7 +70,7 @@ def bill_of_materials(version: str, debian: Iterable[tuple[str, str]] = ()) -> d
 
 
 def _dependencies() -> Iterator[tuple[str, str, str]]:
-    locked = (ROOT / "tools/requirements-image.txt").read_text()
+    locked = (ROOT / "tools/requirements.txt").read_text()
     for name, version in re.findall(r"^([\w.-]+)(?:\[.*\])?==(\S+)", locked, re.MULTILINE):
         yield "pypi", name, version
     packages = json.loads((ROOT / "operator/console" / "package-lock.json").read_text())["packages"]

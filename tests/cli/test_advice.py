@@ -147,6 +147,7 @@ NOT_FOLLOWED = {
         "operator/kube/leftovers.py: kubectl recover",
     },
     "tests/operator/backups/test_local_restore.py": {"operator/backups/local_restore.py: up"},
+    "tests/operator/test_expressions.py": {"operator/resource/applicability.py: up"},
     "tests/release/test_upgrade.py": {"operator/local/changes.py: restart"},
 }
 """The other suggestions, by the reason or by the test that runs the command."""

@@ -14,7 +14,6 @@ from dwcp_cli.group import COMMANDS
 
 SLOW: Final = {
     "aiohttp",
-    "celpy",
     "cryptography",
     "dwcp_operator",
     "dwcp_replica",

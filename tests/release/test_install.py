@@ -28,7 +28,7 @@ VERSION = version("dwcp")
 ARCHIVE = f"dwcp-image-{VERSION}.oci.tar"
 READ = "import dwcp; print(dwcp.SyncClient.from_directory('.dwcp').get('colour').value)"
 IN_THE_IMAGE = """
-import celpy, platform, sqlite3, ssl, dwcp_operator.__main__, dwcp_replica.__main__
+import platform, sqlite3, ssl, dwcp_operator.__main__, dwcp_replica.__main__
 from dwcp import Ed25519Signer
 from importlib.util import find_spec
 assert not any(map(find_spec, ("dwcp_sim", "dwcp_model", "dwcp_torture")))

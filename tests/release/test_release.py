@@ -54,7 +54,6 @@ def test_the_bill_of_materials_lists_what_users_run() -> None:
     _, _, after_click = requirements.partition("\nclick==")
     locked = after_click.split()[0]
     assert urls["click"] == f"pkg:pypi/click@{locked}"
-    assert "cel-python" in urls
     assert urls["preact"].startswith("pkg:npm/preact@")
     assert not {"pytest", "esbuild"} & urls.keys()
 

@@ -57,6 +57,5 @@ def test_the_newest_python_runs_the_demo_and_loads_all_tests(checkout: Path) -> 
     done = make(checkout, f"PYTHON={python}", "demo", "setup-dev")
     assert done.returncode == 0, done.stdout + done.stderr
     assert f"found no wheel of lmdb for Python {NEWEST}" in done.stderr
-    assert not list(checkout.glob(".venv/lib/*/site-packages/celpy"))
     done = make(checkout, "test", PYTEST_ADDOPTS="--collect-only")
     assert done.returncode == 0, done.stdout + done.stderr

@@ -19,9 +19,6 @@ JOBS = {
         "main": [
             "cli/cluster/test_sites.py::test_four_sites_found_a_cluster",
             "cli/cluster/test_sites.py::test_new_sites_follow_the_newest_rules",
-            "client/documents/test_agreed_strategies.py::test_members_and_clients_apply",
-            "client/documents/test_resolvers.py",
-            "client/documents/test_strategies.py",
             "examples/test_fixture.py::test_the_shops_own_tests_pass",
             "operator/test_rights_history.py::test_a_recovery_finishes_a_rotation",
             "replica/node/test_process.py::test_a_killed_primary_is_replaced",

@@ -464,18 +464,13 @@ def restore(
     """
     from dwcp_operator.backups.local_restore import prepare_restore
     from dwcp_operator.backups.sources import Sources
-    from dwcp_operator.local.errors import LocalError
     from dwcp_operator.local.layout import Layout
-    from dwcp_operator.local.optional_cel import check_cel
     from dwcp_operator.local.up import disable_unsafe_gateway
     from dwcp_operator.resource.manifest import ManifestError, load_manifest
 
     deadline_s = None if timeout_s is None else time.monotonic() + timeout_s
     with exit_on(EXIT_BAD_INPUT, ManifestError):
         wanted = None if file is None else load_manifest(file)
-    if wanted is not None:
-        with exit_on(EXIT_REFUSED, LocalError):
-            check_cel(new_dir, wanted)
     trusted = load_trusted(genesis, anchor, data_dir, _TRUST_ADVICE).with_machines(machines)
     with (
         exit_on(EXIT_REFUSED, OSError, AdminError),

@@ -198,15 +198,14 @@ def _check_request(wanted: DWCPCluster, data_dir: Path, metrics_address: str | N
     from dwcp_operator.local.control import check_machine
     from dwcp_operator.local.errors import LocalError
     from dwcp_operator.local.layout import Layout
+    from dwcp_operator.local.manifest_checks import check_supported
     from dwcp_operator.local.metrics_server import check_address
-    from dwcp_operator.local.optional_cel import check_cel
 
     with exit_on(EXIT_REFUSED, LocalError):
+        check_supported(wanted)
         check_machine(data_dir, wanted)
         if metrics_address is not None:
             check_address(Layout(data_dir), metrics_address)
-        if warning := check_cel(data_dir, wanted):
-            click.echo(f"Warning: {warning}", err=True)
 
 
 def _run_in_foreground(layout: Layout, lock: SupervisorLock, timeout_s: float | None) -> None:

@@ -117,12 +117,8 @@ def restart(data_dir: Path, timeout_s: float | None) -> None:
     """
     from dwcp_operator.cluster.changes import Restart
     from dwcp_operator.local import upgrade
-    from dwcp_operator.local.layout import open_layout
-    from dwcp_operator.local.optional_cel import check_cel
 
     with local_cluster(data_dir) as layout, progress_line() as show_progress:
-        if warning := check_cel(data_dir, open_layout(data_dir).manifest):
-            click.echo(f"Warning: {warning}", err=True)
         now = upgrade.restart(layout, timeout_s, say, show_progress)
     show(now.status, Restart().result(now))
 

@@ -15,6 +15,7 @@ from dwcp._arguments import checked
 from dwcp._client.drivers import Drivers
 from dwcp._session.deadlines import countdown
 from dwcp.driver import Driver
+from dwcp.errors import Refused
 from dwcp.keys import as_bytes, key_range, range_to_delete
 from dwcp.lease import Lease
 from dwcp.results import (
@@ -31,6 +32,7 @@ from dwcp.results import (
 )
 from dwcp.scan import Scan
 from dwcp.txn import Condition, Op, request_of, transaction
+from dwcp.wire.codes import Code
 from dwcp.wire.documents.strategies import (
     DocumentSettings,
     StrategiesGetRequest,
@@ -684,8 +686,9 @@ class Calls:
             The answer's `Header`.
 
         Raises:
-            Refused: If this client lacks the admin right, a rule is invalid, two rules apply to
-                the same documents and path, or the rules are larger than 32 KiB.
+            Refused: If this client lacks the admin right, a rule is invalid or has an
+                `expression`, two rules apply to the same documents and path, or the rules are
+                larger than 32 KiB.
             DWCPError: If there is no valid answer in time, or the client is not running.
 
         Example:
@@ -694,6 +697,10 @@ class Calls:
             >>> (await client.document_settings()).rules == (rule,)
             True
         """
+        # Members still accept an expression, because old logs must replay with the same results.
+        if any(rule.expression for rule in settings.rules):
+            problem = "CEL expressions are no longer supported: use a resolver or another strategy"
+            raise Refused(Code.INVALID_ARGUMENT, problem)
         request = StrategiesSetRequest(settings)
         header, _ = await self._driver.ask(request, StrategiesResponse, timeout_ms)
         return header

@@ -2,16 +2,16 @@
 
 Each *rule* assigns a conflict strategy to a set of documents and paths.
 
-A custom strategy runs the user's Python function (a *resolver*) or CEL expression. The function may
-be missing on this machine, or the expression may be invalid. The strategy then fails on every
-conflict, and the last write wins. `ChosenStrategies.problems` gives the reason.
+A custom strategy runs the user's Python function (a *resolver*). The function may be missing on
+this machine. The strategy then fails on every conflict, and the last write wins.
+`ChosenStrategies.problems` gives the reason. The same happens to a rule with a CEL expression,
+which release 0.3.0 may have stored.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final
 
 from dwcp.crdt import (
     BadValue,
@@ -25,13 +25,11 @@ from dwcp.crdt import (
 )
 from dwcp.crdt.conflicts import Strategy
 from dwcp.crdt.values import Value
-from dwcp.documents.resolvers import ResolverError, cel_resolver, load_resolvers
+from dwcp.documents.resolvers import ResolverError, load_resolvers
 from dwcp.wire.documents.strategies import StrategyRule
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.sites import sites_of
 
-CEL_STRATEGY: Final = "CEL"
-"""The name of every strategy that evaluates an expression."""
 _SIMPLE: Mapping[str, Callable[[], Strategy]] = {
     "LastWriteWins": LastWriteWins,
     "MultiValue": MultiValue,
@@ -92,14 +90,8 @@ def _priority(rule: StrategyRule, record: EpochRecord, problems: list[str]) -> S
 
 
 def _custom(rule: StrategyRule, problems: list[str]) -> Strategy:
-    name = rule.resolver or CEL_STRATEGY
     try:
-        if rule.expression:
-            return cel_resolver(name, rule.expression)
-        resolvers = load_resolvers()
-        if rule.resolver in resolvers:
-            return resolvers[rule.resolver]
-        problem = f"the resolver {rule.resolver!r} is not installed here"
+        return _resolver(rule)
     except ResolverError as error:
         problem = str(error)
     problems.append(problem)
@@ -107,4 +99,18 @@ def _custom(rule: StrategyRule, problems: list[str]) -> Strategy:
     def missing(values: Sequence[Value]) -> Value:  # noqa: ARG001
         raise BadValue(problem)
 
-    return Custom(name, missing)
+    return Custom(rule.resolver or "CEL", missing)
+
+
+def _resolver(rule: StrategyRule) -> Custom:
+    """Load the rule's resolver. Raises ResolverError."""
+    if rule.expression:
+        raise ResolverError(
+            "a strategy has a CEL expression, which is no longer supported, so the last write "
+            "wins: choose a resolver or another strategy in spec.documents.strategies, or with "
+            "set_document_settings"
+        )
+    resolvers = load_resolvers()
+    if rule.resolver not in resolvers:
+        raise ResolverError(f"the resolver {rule.resolver!r} is not installed here")
+    return resolvers[rule.resolver]

@@ -229,7 +229,10 @@ class KubePlatform:
             return False
         snapshot = await sites.prepared(self._writer, snapshot)
         pod_refusals = await self._admission(snapshot).refusals()
-        self._refusals = tuple(filter(None, (snapshot.subject.refusal, *pod_refusals)))
+        spec = snapshot.subject.cluster.spec
+        field_refusals = applicability.refusals(spec, Environment.KUBERNETES)
+        refusals = (snapshot.subject.refusal, *field_refusals, *pod_refusals)
+        self._refusals = tuple(filter(None, refusals))
         if before is None:
             # Pick up the state of the previous operator process. Its disruption budget may still
             # allow an eviction, and it may have left tokens that we must delete.

@@ -28,7 +28,6 @@ from typing import Final
 from dwcp_operator.local.control import check_machine
 from dwcp_operator.local.gateway import answers
 from dwcp_operator.local.layout import Layout, open_layout
-from dwcp_operator.local.optional_cel import check_cel
 from dwcp_operator.local.prepare import prepare
 from dwcp_operator.local.processes import REPLICA_MODULE, member_command
 from dwcp_operator.local.supervisor import Supervisor
@@ -105,7 +104,6 @@ def serve(file: Path | None, import_paths: Sequence[str]) -> None:
     wanted = _wanted(given)
     with TemporaryDirectory(prefix="dwcp-test-") as folder, ExitStack() as running:
         check_machine(Path(folder), wanted)
-        check_cel(Path(folder), wanted)
         layout, _lock = prepare(Path(folder, "cluster"), wanted)
         asyncio.run(asyncio.wait_for(_create(layout), START_S_MAX))
         cluster = open_layout(layout.root).file

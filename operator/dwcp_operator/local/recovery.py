@@ -54,7 +54,7 @@ from dwcp_operator.local.layout import (
     read_cluster,
     read_supervisor,
 )
-from dwcp_operator.local.optional_cel import check_cel
+from dwcp_operator.local.manifest_checks import check_supported
 from dwcp_operator.local.platform import IDENTITY_FILE
 from dwcp_operator.local.processes import find_supervisor, kill
 from dwcp_operator.local.status_file import read_status
@@ -312,7 +312,7 @@ def _read(layout: Layout, draft: Path, request: Request) -> Successor:
     chain = load_chain(layout.root, request.warn)
     load_admin_key(layout.root, chain.current)  # fail early if this key is missing
     stored = open_layout(layout.root).manifest
-    check_cel(layout.root, stored)
+    check_supported(stored)
     control.check_machine(layout.root, stored)
     trusted = load_history(None, None, layout.root).with_machines(request.machines)
     verified = read_data(layout, request.sources(trusted), request.backups, draft)

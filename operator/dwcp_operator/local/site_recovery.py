@@ -40,7 +40,6 @@ from dwcp_operator.local import control, merge, recovery
 from dwcp_operator.local.apply import as_applied, preview
 from dwcp_operator.local.errors import RefusedChangeError
 from dwcp_operator.local.layout import Layout, open_layout, public_key
-from dwcp_operator.local.optional_cel import check_cel
 from dwcp_operator.local.prepare import prepare
 from dwcp_operator.local.recovery import Request, Stop, Successor
 from dwcp_operator.local.site_clients import with_listed_clients
@@ -128,7 +127,6 @@ def _read(layout: Layout, draft: Path, request: Request, site: SiteRequest) -> S
     site_key = public_key(layout.site_key)
     cluster = _wanted_manifest(layout, site)
     policy = _policy_of(cluster)
-    check_cel(layout.root, cluster)
     control.check_machine(layout.root, cluster)
 
     old = _old_cluster(layout)

@@ -162,6 +162,14 @@ ALWAYS_ANONYMOUS: Final = Restriction(
     "the gateway has no TLS and asks no caller for a certificate",
     includes_default=True,  # only a warning: a refusal would reject the default settings
 )
+NO_CEL: Final = Restriction(
+    "because CEL is no longer supported",
+    lambda usage: usage.environment is not None,
+    "use a resolver or another strategy, and apply the manifest with `dwcp up -f FILE` or "
+    "`kubectl apply`. Then you can update the members",
+    is_refused=True,
+)
+"""The parser accepts an expression, so that we can still show, repair and stop such a cluster."""
 SHARED: Final = Restriction(
     "with spec.policy",
     lambda usage: usage.spec.policy is not None,
@@ -287,7 +295,7 @@ FIELDS: Final[Mapping[str, tuple[Restriction, ...]]] = {
     "spec.documents.strategies.path": AS_PARENT,
     "spec.documents.strategies.strategy": AS_PARENT,
     "spec.documents.strategies.resolver": AS_PARENT,
-    "spec.documents.strategies.expression": AS_PARENT,
+    "spec.documents.strategies.expression": (NO_CEL,),
     "spec.documents.strategies.priorities": AS_PARENT,
     "spec.documents.strategies.priorities.client": AS_PARENT,
     "spec.documents.strategies.priorities.priority": AS_PARENT,
@@ -384,12 +392,13 @@ FIELDS: Final[Mapping[str, tuple[Restriction, ...]]] = {
 
 def refusals(spec: _Spec, environment: Environment | None) -> list[str]:
     """An error message for each field that must be removed."""
-    return [
+    messages = (
         restriction.message(usage.path)
         for usage in _usages(spec, "spec", spec, environment)
         for restriction in _restrictions(usage)
         if restriction.is_refused
-    ]
+    )
+    return list(dict.fromkeys(messages))  # several items of a list can have the same field
 
 
 def ignored_fields(cluster: _Cluster, environment: Environment) -> list[str]:

@@ -29,7 +29,7 @@ MEBIBYTE: Final = 1_048_576
 _COHERENT: Final[list[JsonValue]] = [
     {
         "rule": "self.strategy != 'Custom' || has(self.resolver) != has(self.expression)",
-        "message": "Custom needs either a resolver (an entry point's name) or a CEL expression",
+        "message": "Custom needs a resolver (an entry point's name), and no expression",
     },
     {
         "rule": "self.strategy == 'Custom' || (!has(self.resolver) && !has(self.expression))",
@@ -81,9 +81,9 @@ class ConflictStrategy(Model):
     resolver: Annotated[str, Field(min_length=1, max_length=128)] | None = None
     """For Custom: the name of your resolver function. It must be installed in the container image,
     as a Python entry point in the group `dwcp.resolvers`."""
+    # Without this field in the CRD, the API server would silently drop a user's expression.
     expression: Annotated[str, Field(min_length=1, max_length=EXPRESSION_MAX)] | None = None
-    """For Custom: a CEL expression that computes the result. The variable `values` holds the
-    conflicting values."""
+    """A CEL expression, as in release 0.3.0. Use `resolver` instead."""
     priorities: (
         Annotated[tuple[AuthorPriority, ...], Field(strict=False, min_length=1, max_length=64)]
         | None
@@ -139,6 +139,11 @@ class Documents(Model):
         if len(set(places)) < len(places):
             refuse("has two strategies for the same documents and path: keep one")
         return self
+
+    @property
+    def has_expression(self) -> bool:
+        """True if a strategy has a CEL expression, which is no longer supported."""
+        return any(strategy.expression for strategy in self.strategies)
 
     def settings(self) -> DocumentSettings:
         """Convert to the wire format."""

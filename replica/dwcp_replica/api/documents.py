@@ -53,7 +53,6 @@ from dwcp_replica.api.connect import ClientSockets, serve_frames
 from dwcp_replica.api.connection_limit import ConnectionLimit
 from dwcp_replica.api.envelopes import MESSAGE_PACK
 from dwcp_replica.api.host import (
-    CelUnavailableError,
     ClientService,
     DocumentsBusyError,
     DocumentService,
@@ -310,7 +309,7 @@ class DocumentsHandler:
         # These errors only end the stream. The client has either left, or will reconnect.
         with (
             self._streams.holding(client, service.shares),
-            suppress(ConnectionError, DocumentsBusyError, CelUnavailableError),
+            suppress(ConnectionError, DocumentsBusyError),
         ):
             await stream.prepare(request)
             await _stream_versions(documents, client, name, stream)
@@ -333,9 +332,6 @@ class DocumentsHandler:
             body = await asked
         except DocumentsBusyError:
             raise RequestError(503, "documents-busy", BUSY) from None
-        except CelUnavailableError as error:
-            text = f"on this member, {error}"
-            raise RequestError(503, "cel-unavailable", text) from None
         if body is None:
             raise RequestError(404, "no-document", f"there is no document {name!r} here")
         return web.Response(body=body, content_type="application/json")

@@ -136,10 +136,6 @@ class DocumentsBusyError(Exception):
     """The caller has too many document requests in the queue, or the replica is stopping."""
 
 
-class CelUnavailableError(Exception):
-    """A conflict cannot be shown without the library for CEL. The message says what to install."""
-
-
 class DocumentService(Protocol):
     """A running replica's documents. Every coroutine can raise DocumentsBusyError."""
 

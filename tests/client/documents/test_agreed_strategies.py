@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import sys
 import time
 from pathlib import Path
 from typing import Any
@@ -13,24 +12,30 @@ import pytest
 
 from dwcp.client import Client
 from dwcp.documents.doc import Doc
+from dwcp.driver import driver_of
+from dwcp.errors import Refused
 from dwcp.wire.documents.gossip import sign_read_token
-from dwcp.wire.documents.strategies import DocumentSettings, StrategyRule
+from dwcp.wire.documents.strategies import (
+    DocumentSettings,
+    StrategiesResponse,
+    StrategiesSetRequest,
+    StrategyRule,
+)
 from dwcp_operator.cluster.document_settings import AgreedSettings
 from support.client.documents import Cluster, cluster
+from support.client.resolvers import install_largest
 from support.wait import until
 
 pytestmark = pytest.mark.timeout(60)
 
-LARGEST = "values.filter(v, values.all(w, v >= w))[0]"
 
-
-async def ask_member(here: Cluster, path: str, document: str, status: int = 200) -> Any:
+async def ask_member(here: Cluster, path: str, document: str) -> Any:
     """One member's answer, as JSON."""
     expires = int(time.time() * 1000) + 60_000
     token = sign_read_token(here.genesis.hash(), document, expires, here.keys[0])
     url = f"{here.tasks.places[1].url}/dwcp/v1/docs/{path}"
     code, body, _ = await here.tasks.http.call("GET", url, Authorization=token.header())
-    assert code == status, body
+    assert code == 200, body
     return json.loads(body)
 
 
@@ -49,10 +54,10 @@ async def cause_conflict(here: Cluster, ann: Doc, bob: Doc, key: str) -> None:
         )
 
 
-@pytest.mark.slow
 async def test_members_and_clients_apply_the_agreed_strategies_and_settle_manual_conflicts(
-    tmp_path: Path,
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    install_largest(monkeypatch)
     async with cluster(tmp_path) as here, here.client(0) as ann, here.client(1) as bob:
         anns_notes = ann.doc("notes")
         bobs_notes = bob.doc("notes")
@@ -61,7 +66,7 @@ async def test_members_and_clients_apply_the_agreed_strategies_and_settle_manual
         await ann.set_document_settings(
             DocumentSettings(
                 (
-                    StrategyRule("notes", "Name", ("size",), "Custom", "", LARGEST),
+                    StrategyRule("notes", "Name", ("size",), "Custom", "largest"),
                     StrategyRule("no", "Prefix", ("title",), "Manual"),
                     StrategyRule("", "Prefix", (), "MultiValue"),
                 )
@@ -84,8 +89,9 @@ async def test_members_and_clients_apply_the_agreed_strategies_and_settle_manual
         assert (await ask_member(here, "view/notes", "notes"))["view"] == expected
         report = await ask_member(here, "conflicts/notes", "notes")
         assert [entry["path"] for entry in report["waiting"]] == [["title"]]
-        assert {entry["strategy"] for entry in report["history"]} >= {"CEL", "Manual", "MultiValue"}
-        assert report["strategies"]["CEL"]["effectiveness"] == 1
+        used = {entry["strategy"] for entry in report["history"]}
+        assert used >= {"largest", "Manual", "MultiValue"}
+        assert report["strategies"]["largest"]["effectiveness"] == 1
         assert report["strategies"]["Manual"]["effectiveness"] == 0
 
         bobs_notes.settle(("title",), "settled")
@@ -132,51 +138,28 @@ async def test_the_operator_applies_the_manifests_document_settings_and_restores
         await again.close()
 
 
-async def test_without_cel_a_client_keeps_both_writes_and_names_the_extra(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+async def test_a_new_expression_is_refused_and_a_stored_one_shows_the_last_write(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setitem(sys.modules, "celpy", None)
+    settings = DocumentSettings((StrategyRule("notes", "Name", (), "Custom", "", "values[0]"),))
     async with cluster(tmp_path) as here, here.client(0) as ann, here.client(1) as bob:
-        rule = StrategyRule("notes", "Name", (), "Custom", "", LARGEST)
-        await ann.set_document_settings(DocumentSettings((rule,)))
+        with pytest.raises(Refused, match="no longer supported: use a resolver"):
+            await ann.set_document_settings(settings)
+        assert await ann.document_settings() == DocumentSettings()
+
+        # This is what a client of release 0.3.0 sends.
+        await driver_of(ann).ask(StrategiesSetRequest(settings), StrategiesResponse)
         anns_notes = ann.doc("notes")
         assert await anns_notes.follow_strategies(timeout_ms=15_000)
         await cause_conflict(here, anns_notes, bob.doc("notes"), "size")
         (kept,) = anns_notes.conflicts()
-        assert sorted(candidate.value for candidate in kept.candidates) == [1, 2]
-        assert anns_notes.view() == {"size": kept.candidates[-1].value}
+        last_write = {"size": kept.candidates[-1].value}
+        assert anns_notes.view() == last_write
+        assert (await ask_member(here, "view/notes", "notes"))["view"] == last_write
     warnings = [
         record.getMessage() for record in caplog.records if record.name == "dwcp.strategies"
     ]
-    assert any("pip install cel-python" in warning for warning in warnings)
-
-
-async def test_without_cel_a_member_refuses_only_the_views_that_need_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setitem(sys.modules, "celpy", None)
-    rules = (
-        StrategyRule("notes", "Name", ("size",), "Custom", "", LARGEST),
-        StrategyRule("", "Prefix", (), "MultiValue"),
-    )
-    async with cluster(tmp_path) as here, here.client(0) as ann, here.client(1) as bob:
-        await ann.set_document_settings(DocumentSettings(rules))
-        stores = [replica.running.store for replica in here.tasks.running.values()]
-        await until(
-            lambda: all(store.key_store.strategies.version for store in stores),
-            what="all members have the rules",
-        )
-        anns_notes = ann.doc("notes")
-        bobs_notes = bob.doc("notes")
-        await cause_conflict(here, anns_notes, bobs_notes, "tags")
-        answer = await ask_member(here, "view/notes", "notes")
-        assert sorted(answer["view"]["tags"]) == [1, 2]
-
-        await cause_conflict(here, anns_notes, bobs_notes, "size")
-        for path in ("view/notes", "conflicts/notes"):
-            refusal = await ask_member(here, path, "notes", status=503)
-            assert "pip install cel-python" in str(refusal)
-        await cause_conflict(here, anns_notes, bobs_notes, "title")  # the members still store edits
+    assert any("choose a resolver" in warning for warning in warnings)
 
 
 @pytest.mark.thorough

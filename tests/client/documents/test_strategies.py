@@ -23,6 +23,7 @@ from dwcp.wire.documents.strategies import Ranked, StrategyName, StrategyRule
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Signer
 from support.client.members import Members, signer
+from support.client.resolvers import install_largest
 from support.client_changes import with_client, without_client
 
 RECORD = Members().genesis
@@ -126,24 +127,19 @@ def test_a_priority_survives_restores_with_new_keys_and_compactions() -> None:
         assert [candidate.client for candidate in candidates] == ["boss", "app"]
 
 
-@pytest.mark.slow
-def test_an_expression_from_the_resource_resolves_and_is_counted() -> None:
-    largest = "values.filter(v, values.all(w, v >= w))[0]"
-    custom = StrategyRule("notes", "Name", (), "Custom", "", largest)
+def test_a_resolver_resolves_and_is_counted(monkeypatch: pytest.MonkeyPatch) -> None:
+    install_largest(monkeypatch)
+    custom = StrategyRule("notes", "Name", (), "Custom", "largest")
     kept = Resolutions(choose([custom], RECORD).strategies)
     assert kept.resolve(conflict(3, 9, 4), now_ms=0) == 9
-    assert kept.effects["CEL"].effectiveness == 1
+    assert kept.effects["largest"].effectiveness == 1
 
 
 @pytest.mark.parametrize(
     ("custom", "problem"),
     [
         (StrategyRule("notes", "Name", (), "Custom", "absent"), "is not installed"),
-        pytest.param(
-            StrategyRule("notes", "Name", (), "Custom", "", "values["),
-            "CEL expression",
-            marks=pytest.mark.slow,
-        ),
+        (StrategyRule("notes", "Name", (), "Custom", "", "values[0]"), "choose a resolver"),
     ],
 )
 def test_an_unusable_strategy_shows_the_last_write_and_says_why(

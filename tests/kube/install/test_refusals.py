@@ -14,6 +14,8 @@ from hypothesis import HealthCheck, Phase, given, settings
 
 from dwcp_operator.errors import UnreadableError
 from dwcp_operator.kube.snapshot import subject_of
+from dwcp_operator.resource.backup_store import FILE_OR_TIME
+from support.backup_stores import BUCKETS, CLAIM, ONLY_FOR_BACKUPS, S3
 from support.client_specs import with_all_rights
 from support.kube.backups import take
 from support.kube.product import Make
@@ -45,7 +47,7 @@ pytestmark = [pytest.mark.kube, pytest.mark.timeout(600)]
         ({"upgrade": {"stepDeadline": "9s"}}, "out of range: use 10s to 3600s"),
         ({"upgrade": {"window": {"start": "2am"}}}, "should match"),
         ({"resources": {"limits": {"memory": "1Gb"}}}, "should match"),
-        ({"documents": {"strategies": [{"strategy": "Custom"}]}}, "either a resolver"),
+        ({"documents": {"strategies": [{"strategy": "Custom"}]}}, "needs a resolver"),
         ({"documents": {"strategies": [{"strategy": "Priority"}]}}, "Priority needs priorities"),
         ({"gateway": {"users": {"secretName": ADMIN}}}, "reserved for the operator's Secrets"),
         ({"storage": {"labels": {"dwcp.dev/member": "x"}}}, "the operator or Kubernetes sets"),
@@ -66,6 +68,62 @@ def test_a_backup_cannot_name_the_operators_secrets_or_volumes(
     for spec in ({"keySecretName": ADMIN}, {"claim": "prod-0-0123abcd"}):
         with pytest.raises(CommandError, match="is reserved for"):
             take(sandbox, namespace, "bad", **spec)
+
+
+def dry_run(sandbox: Sandbox, namespace: str, kind: str, spec: dict[str, Any]) -> str:
+    """The API server's refusal of a new resource, or "" if it accepts the resource."""
+    body = {
+        "apiVersion": "dwcp.dev/v1alpha1",
+        "kind": kind,
+        "metadata": {"name": "a"},
+        "spec": spec,
+    }
+    try:
+        sandbox.kubectl(
+            "create", "--dry-run=server", "-f=-", f"-n={namespace}", stdin=json.dumps(body)
+        )
+    except CommandError as refused:
+        return refused.output
+    return ""
+
+
+@pytest.mark.parametrize(
+    ("store", "problem"),
+    [
+        (CLAIM, None),
+        ({}, "either claim"),
+        (S3 | CLAIM, "either claim"),
+        *(({"bucket": bucket}, problem) for bucket, problem in BUCKETS),
+    ],
+)
+def test_backups_and_restores_need_one_valid_store(
+    sandbox: Sandbox, namespace: str, store: dict[str, Any], problem: str | None
+) -> None:
+    source = {"file": "a", "genesisHash": "0" * 64, **store}
+    for kind, spec in (
+        ("DWCPBackup", {"cluster": "demo", **store}),
+        ("DWCPCluster", {"bootstrap": {"backup": source}}),
+    ):
+        refusal = dry_run(sandbox, namespace, kind, spec)
+        assert problem in refusal if problem else not refusal
+
+
+def test_a_restore_needs_a_file_or_a_time(sandbox: Sandbox, namespace: str) -> None:
+    for selection in ({"time": "2026-01-01T00:00:00Z"}, {}):
+        spec = {"bootstrap": {"backup": {"genesisHash": "0" * 64, **CLAIM, **selection}}}
+        refusal = dry_run(sandbox, namespace, "DWCPCluster", spec)
+        assert not refusal if selection else FILE_OR_TIME in refusal
+
+
+@pytest.mark.parametrize("field", ONLY_FOR_BACKUPS)
+def test_an_archive_refuses_the_fields_that_it_would_ignore(
+    sandbox: Sandbox, namespace: str, field: dict[str, Any]
+) -> None:
+    backup = {"cluster": "demo", **CLAIM}
+    archive = backup | {"auditClient": "archiver"}
+    assert not dry_run(sandbox, namespace, "DWCPBackup", backup | field)
+    assert not dry_run(sandbox, namespace, "DWCPBackup", archive)
+    assert "takes no backups" in dry_run(sandbox, namespace, "DWCPBackup", archive | field)
 
 
 def test_changes_are_refused_with_their_reason(make: Make, sandbox: Sandbox) -> None:

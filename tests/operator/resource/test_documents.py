@@ -63,8 +63,8 @@ def test_edits_of_a_client_are_limited_only_if_the_resource_says_so() -> None:
     ("strategy", "message"),
     [
         ("{strategy: Vote}", "strategy"),
-        ("{strategy: Custom}", "either a resolver"),
-        ("{strategy: Custom, resolver: a, expression: b}", "either a resolver"),
+        ("{strategy: Custom}", "needs a resolver"),
+        ("{strategy: Custom, resolver: a, expression: b}", "needs a resolver"),
         ("{strategy: Manual, resolver: a}", "use Custom"),
         ("{strategy: Priority}", "needs priorities"),
         ("{document: a, prefix: b, strategy: Manual}", "one document or a prefix"),

@@ -17,7 +17,6 @@ import msgspec
 from dwcp.crdt import Document, Resolutions, Rules, show
 from dwcp.crdt.authors import EpochAuthors
 from dwcp.crdt.image import decode_image
-from dwcp.documents.resolvers import cel_resolver
 from dwcp.documents.strategies import choose
 from dwcp.wire.constants import MAX_EDITS, MAX_HEADS, MAX_OPERATION_BYTES
 from dwcp.wire.documents.operations import (
@@ -42,32 +41,6 @@ PATHS: Final = (("a",), ("a",), ("a",), ("a", "b"), ("b",), ("a",) * 32)
 OTHER_KINDS: Final = tuple(kind for kind in get_args(Kind) if kind not in ("text", "list"))
 STEPS: Final = 60
 FREQUENT: Final = (*EDITS, Insert, Insert, DeleteElements)
-EXPRESSIONS: Final = (
-    "values[0]",
-    "values + values",
-    "size(values) / 0",
-    "values.map(a, values.map(b, values.map(c, values.map(d, [a, b, c, d]))))",
-    "values.filter(v, v in values)",
-    "[values]" + ".map(v, v + v)" * 40,
-    "['aaaa']" + ".map(v, v + v)" * 40,
-    "'" + "a" * 64 + "!'.matches('^(a+)+$')",
-    "string(values[0]).matches('(.{1,999}){1,999}')",
-    "(" * 2000 + "1" + ")" * 2000,
-    "[" * 2000 + "]" * 2000,
-    "!" * 4000 + "true",
-    "1" + "+1" * 2000,
-    "9223372036854775807 + 1",
-    "1.0 / 0.0",
-    "b'\\xff'",
-    "type(values)",
-    "{1: 2}",
-    "duration('99999999999999h')",
-    "timestamp('9999-12-31T23:59:59Z') + duration('999h')",
-    "timestamp('2000-01-01T00:00:00Z').getHours('../..')",
-    "unknown(values).field",
-    "values.map(1)",
-)
-"""CEL has no descriptor to draw from. These are its largest, deepest and slowest forms."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +56,6 @@ class _SignedOperation:
 
 def run(report: Report, draw: Random, *, large: bool) -> None:
     """One round. Without `large`, it has a smaller wide operation for each kind of edit."""
-    cel_resolver("first", "1")  # loading the library is no part of an operation
     _Round(report, draw, large=large).run()
 
 
@@ -101,7 +73,7 @@ class _Round:
         self.values = Values(draw, MAX_OPERATION_BYTES - 65_536 if large else 50_000)
         self.applied: dict[bytes, _SignedOperation] = {}
         self.kinds = (draw.choice(("text", "list")), "lww", *draw.sample(OTHER_KINDS, 4))
-        self.strategies = dealt(draw, (*get_args(StrategyName), "Custom", "Custom"))
+        self.strategies = dealt(draw, get_args(StrategyName))
         self.size_bytes = 0
         self.stamp = 0
         self.path = draw.choice(PATHS)
@@ -173,13 +145,12 @@ class _Round:
         )
 
     def read(self) -> None:
-        draw = self.draw
         strategy = next(self.strategies)
-        self.values.known |= {"client": AUTHORS, "expression": EXPRESSIONS}
+        self.values.known |= {"client": AUTHORS}
         drawn = self.values.of(StrategyRule, extreme=0)
         rule = StrategyRule("", "Prefix", (), strategy)
         if strategy == "Custom":
-            rule = msgspec.structs.replace(rule, expression=draw.choice(EXPRESSIONS))
+            rule = msgspec.structs.replace(rule, resolver="missing")
         elif strategy == "Priority":
             rule = msgspec.structs.replace(rule, priorities=drawn.priorities)
         rules = [candidate for candidate in (rule, drawn) if rule_problem(candidate) is None]

@@ -18,7 +18,7 @@ from support.sandbox.shell import SandboxError, step
 from tools.deploy import source_tag
 
 ROOT = Path(__file__).resolve().parents[3]
-REQUIREMENTS = (ROOT / "tools/requirements-image.txt", ROOT / "tools/requirements-build.txt")
+REQUIREMENTS = (ROOT / "tools/requirements.txt", ROOT / "tools/requirements-build.txt")
 SYSTEM = "dwcp-system"
 RELEASE = "dwcp-operator"
 VOLUMES = 24

@@ -110,7 +110,7 @@ def _build_image(sandbox: Sandbox, arguments: argparse.Namespace) -> None:
     packages.extend_path()
     packages.ensure()
     context: Path = arguments.context
-    defaults = [context / "tools/requirements-image.txt", context / "tools/requirements-build.txt"]
+    defaults = [context / "tools/requirements.txt", context / "tools/requirements-build.txt"]
     requirements = arguments.requirements or [path for path in defaults if path.exists()]
     dockerfile = arguments.dockerfile or context / "Dockerfile"
     if not dockerfile.exists():

@@ -34,8 +34,11 @@ class StrategyRule(Struct, frozen=True, array_like=True):
     rule applies to all documents whose names start with `document`.
 
     `strategy` is `"LastWriteWins"`, `"MultiValue"`, `"ThreeWayMerge"`, `"Priority"`, `"Manual"` or
-    `"Custom"`. `"Custom"` needs either the name of a Python entry point in `resolver`, or a CEL
-    expression in `expression`. `"Priority"` needs `priorities`.
+    `"Custom"`. `"Custom"` needs the name of a Python entry point in `resolver`. `"Priority"` needs
+    `priorities`.
+
+    Leave `expression` empty, because CEL is no longer supported. If a rule from release 0.3.0 has
+    an expression, the last write wins.
     """
 
     document: Annotated[str, Meta(max_length=256)]

@@ -23,11 +23,9 @@ from dwcp.crdt import (
 )
 from dwcp.crdt.document_state import Contested
 from dwcp.crdt.history import answer_of, describe
-from dwcp.documents.resolvers import cel_problem
-from dwcp.documents.strategies import CEL_STRATEGY, choose
+from dwcp.documents.strategies import choose
 from dwcp.wire.documents.strategies import StrategyRule
 from dwcp.wire.records import EpochRecord
-from dwcp_replica.api.host import CelUnavailableError
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.documents import Partitions
 from dwcp_runtime.waiting import monotonic_ms
@@ -51,7 +49,6 @@ class DocumentViews:
         self._metrics = metrics
         self._resolutions = Resolutions()
         self._rules_in_use: Sequence[StrategyRule] | None = None
-        self._cel_problem: str | None = None
         # Readers may wait on any name, even if no such document exists. Weak references remove an
         # entry when its last reader is gone, so that the dictionary cannot grow forever.
         self._changes: WeakValueDictionary[str, asyncio.Event] = WeakValueDictionary()
@@ -104,9 +101,6 @@ class DocumentViews:
         """Run user-defined strategies on another thread, because they may be slow."""
         self.follow(rules)
         for strategy, conflict in self._resolutions.due(document):
-            # Showing the last write instead would contradict the members that have the library.
-            if self._cel_problem and strategy.name == CEL_STRATEGY:
-                raise CelUnavailableError(self._cel_problem)
             answer = await asyncio.to_thread(answer_of, strategy, conflict)
             self._resolutions.remember(strategy, conflict, answer)
 
@@ -115,8 +109,6 @@ class DocumentViews:
         if rules is None or rules == self._rules_in_use:
             return
         self._rules_in_use = rules
-        uses_cel = any(rule.expression for rule in rules)
-        self._cel_problem = cel_problem() if uses_cel else None
         chosen = choose(rules, self._record)
         self._resolutions.follow(chosen.strategies)
         for problem in chosen.problems:

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from dwcp.errors import DWCPError
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.wire.constants import CLUSTER_VERSION
+from dwcp.wire.documents.strategies import DocumentSettings
 from dwcp.wire.epoch_chain import (
     CertifiedRecord,
     RecordChain,
@@ -74,6 +75,7 @@ class Members:
         """The replicas that are still loading their data."""
         self._running: dict[str, Disk] = {}
         self.announced: set[bytes] = set()
+        self._document_settings = DocumentSettings()
         self._order: AdminOrder | None = None
         self._proposed: AdminOrder | None = None
 
@@ -143,6 +145,12 @@ class Members:
 
     def connect(self, *_args: Any, **_options: Any) -> Any:
         return nullcontext(self)
+
+    async def document_settings(self, **_options: Any) -> DocumentSettings:
+        return self._document_settings
+
+    async def set_document_settings(self, settings: DocumentSettings, **_options: Any) -> None:
+        self._document_settings = settings
 
     async def execute(self, _probe: Any, **_options: Any) -> None:
         if not self.is_quorum(self.voters):
