@@ -1,1 +1,0 @@
-"""Changes each number and message of the store in turn. See `__main__.py`."""
