@@ -117,17 +117,14 @@ class _Version(NamedTuple):
 
 
 class _AuthorIndex:
-    """Gives each author a number, and tracks which counter values the author has used."""
+    """Gives each author a number, and tracks the author's latest operation."""
 
     def __init__(self) -> None:
         self.keys: list[bytes] = []
         self.numbers: dict[bytes, int] = {}
         self.latest: list[int] = []
         """For each author, the operation with the highest counter."""
-        self.equivocations: dict[tuple[bytes, int], list[bytes]] = {}
         self._highest_counters: list[int] = []
-        self._first_hashes: list[dict[int, bytes]] = []
-        """For each author, the hash of the first operation with each counter."""
 
     def number_of(self, key: bytes) -> int:
         """Return an author's number. A new author gets the next free one."""
@@ -136,18 +133,13 @@ class _AuthorIndex:
             self.keys.append(key)
             self.latest.append(FORGOTTEN)
             self._highest_counters.append(0)
-            self._first_hashes.append({})
         return author
 
-    def note(self, author: int, counter: int, number: int, operation_hash: bytes) -> None:
-        """Record that an author has used a counter for the operation with this number and hash."""
+    def note(self, author: int, counter: int, number: int) -> None:
+        """Record that an author has used a counter for the operation with this number."""
         if self.latest[author] == FORGOTTEN or counter > self._highest_counters[author]:
             self.latest[author] = number
             self._highest_counters[author] = counter
-        first_hash = self._first_hashes[author].setdefault(counter, operation_hash)
-        if first_hash != operation_hash:
-            hashes = self.equivocations.setdefault((self.keys[author], counter), [first_hash])
-            hashes.append(operation_hash)
 
 
 class Graph:
@@ -179,11 +171,6 @@ class Graph:
         self._forked_sessions: set[bytes] = set()
         self._highest_stamps: dict[bytes, int] = {}  # by author
         self._version = _Version(-1, [], b"")
-
-    @property
-    def equivocations(self) -> dict[tuple[bytes, int], list[bytes]]:
-        """The hashes of operations that share an author and a counter, by (author, counter)."""
-        return self._authors.equivocations
 
     # The next two columns are decoded on first use. They are the slowest to decode, and are not
     # needed for reading a text.
@@ -336,7 +323,7 @@ class Graph:
         self._counter.append(links.counter)
         self._lamport.append(links.lamport)
         self._epoch.append(links.epoch)
-        self._authors.note(author, links.counter, number, name)
+        self._authors.note(author, links.counter, number)
         return number
 
     def restart(self, client_of: Callable[[bytes], str]) -> None:
@@ -460,7 +447,7 @@ class Graph:
         for number, name in zip(table.hashed.numbers(), table.hashes, strict=True):
             graph.hashes[number] = name
             graph.numbers[name] = number
-            graph._authors.note(graph._author[number], graph._counter[number], number, name)
+            graph._authors.note(graph._author[number], graph._counter[number], number)
         for session, (_, last) in table.coverage.sessions.items():
             graph._note_stamp(author_of(session), last)
         graph.coverage = table.coverage

@@ -29,7 +29,7 @@ from dwcp.wire.documents.operations import (
     operation_signing_bytes,
 )
 from support.crdt.histories import typed
-from support.crdt.people import GENESIS, Members, document, dots, signers
+from support.crdt.people import GENESIS, Members, document, dots, reused_counters, signers
 
 TEXT = ("text",)
 DEEP: list[Any] = []
@@ -311,10 +311,8 @@ class TestEquivocation:
             for operation in order:
                 replica.receive(operation)
             views.append((replica.heads, replica.view()))
-            assert len(replica.graph.equivocations) == 1
-            ((key, hashes),) = replica.graph.equivocations.items()
-            assert key == (signers(8)[0].public_key, 1)
-            assert set(hashes) == {first.hash(), second.hash(), third.hash()}
+            assert reused_counters(replica) == {(signers(8)[0].public_key, 1)}
+            assert all(map(replica.has, order))
         assert all(view == views[0] for view in views)
 
     def test_elements_of_equivocating_operations_never_share_a_name(self) -> None:

@@ -28,7 +28,7 @@ from dwcp.wire.documents.operations import (
     operation_signing_bytes,
 )
 from support.crdt.histories import random_edit
-from support.crdt.people import GENESIS, document, dots, rules, signers
+from support.crdt.people import GENESIS, document, dots, reused_counters, rules, signers
 from support.factor import scaled
 from support.seeds import seeds
 
@@ -163,7 +163,7 @@ def test_honest_replicas_converge_among_liars(seed: int) -> None:
     for other in others:
         assert other.heads == first.heads
         assert other.view() == first.view()
-        assert other.graph.equivocations.keys() == first.graph.equivocations.keys()
+        assert reused_counters(other) == reused_counters(first)
     for replica in campaign.honest:
         assert len(replica.held) <= HELD_PER_AUTHOR_MAX * LIARS
         assert replica.heads == Document.restore(replica.dump(), rules()).heads
@@ -177,5 +177,5 @@ def test_the_campaigns_contain_forgeries_equivocations_and_gaps() -> None:
         campaign.run(steps=12)
         campaign.settle()
     assert sum(campaign.forgeries_refused for campaign in campaigns) > 20
-    assert sum(len(campaign.honest[0].graph.equivocations) for campaign in campaigns) > 5
+    assert sum(len(reused_counters(campaign.honest[0])) for campaign in campaigns) > 5
     assert any(len(campaign.honest[0].held) for campaign in campaigns)

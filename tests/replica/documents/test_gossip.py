@@ -10,7 +10,7 @@ from dwcp.wire.documents.gossip import encode_gossip
 from dwcp.wire.documents.operations import SyncMessage
 from dwcp_replica.documents import ROUND_MS, Gossip
 from dwcp_runtime.wire.gossip import decode_frame
-from support.crdt.people import document, rules, signers
+from support.crdt.people import document, reused_counters, rules, signers
 from support.gossip.world import World
 from support.replica.mutations import mutated
 
@@ -186,8 +186,8 @@ def test_honest_members_converge_despite_liars_and_equivocating_authors(
     first, *others = (world.document(number) for number in honest)
     for other in others:
         assert other.view() == first.view()
-        assert other.graph.equivocations.keys() == first.graph.equivocations.keys()
-    assert first.graph.equivocations, "the forked author was not noticed"
+        assert reused_counters(other) == reused_counters(first)
+    assert reused_counters(first), "no fork came through"
     assert str(first.get("body", "text")).count("honest") == 30
     assert len(first.graph) > 30, "nothing of the forks came through"
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import cache
@@ -57,3 +58,10 @@ def dots(operations: Iterable[Operation]) -> bytes:
         dot_of(operation.author, decode_operation_header(operation.body))
         for operation in operations
     )
+
+
+def reused_counters(document: Document) -> set[tuple[bytes, int]]:
+    """Each (author, counter) that several of the document's operations share."""
+    links = map(document.graph.links, range(len(document.graph)))
+    counts = Counter((link.author, link.counter) for link in links)
+    return {used for used, count in counts.items() if count > 1}

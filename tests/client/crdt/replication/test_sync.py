@@ -29,7 +29,7 @@ from dwcp.wire.documents.operations import (
     operation_signing_bytes,
 )
 from support.crdt.histories import typed
-from support.crdt.people import GENESIS, Members, document, rules, signers
+from support.crdt.people import GENESIS, Members, document, reused_counters, rules, signers
 
 ROUNDS_MAX = 60
 
@@ -328,8 +328,8 @@ def test_honest_replicas_converge_despite_selective_sending() -> None:
         bob.receive(operation)
     Pair(ann, bob).run()
     assert_equal(ann, bob)
-    assert len(ann.graph.equivocations) == 3
-    assert ann.graph.equivocations.keys() == bob.graph.equivocations.keys()
+    assert len(reused_counters(ann)) == 3
+    assert reused_counters(ann) == reused_counters(bob)
 
 
 @pytest.mark.thorough
