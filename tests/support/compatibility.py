@@ -2,7 +2,7 @@
 
 New members speak the old cluster version until all are updated. So a later version may only add:
 types, kinds of messages, signed bytes and words. Every other change is refused, unless one of the
-three tables below allows it.
+four tables below allows it.
 """
 
 from __future__ import annotations
@@ -43,6 +43,8 @@ GATED_BY_VERSION: Final = frozenset({"EnvelopeBody", "EvidenceRecord", "QueryBod
 Before you list another type, make members refuse its additions in the earlier versions.
 Otherwise a client or a liar could send something that only the updated members accept.
 """
+NEVER_USED: Final = frozenset({"path /dwcp/v1/docs/operations"})
+"""These words may go, because no client or member of a release has ever used them."""
 _UNION: Final = re.compile(r"\w+(?: \| \w+)+")
 
 
@@ -119,7 +121,7 @@ def breaks(old: Formats, new: Formats, *, is_later_version: bool) -> Iterator[st
         is_renamed = new_functions[function] < old_functions[function] and hashed in new_hashes
         if not is_renamed:
             yield f"{function} gives other bytes, so old signatures and hashes would not match"
-    for word in sorted(old.words - new.words):
+    for word in sorted(old.words - new.words - NEVER_USED):
         yield f"older code relies on the {word}"
 
 

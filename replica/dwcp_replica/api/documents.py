@@ -5,7 +5,6 @@ documents.
 
     GET  connect         a client's WebSocket, with the same handshake as in connect.py; the client
                          then syncs the documents that it opens, and asks for receipts
-    POST operations      takes signed operations (a SyncMessage in MessagePack); returns receipts
     GET  view/NAME       this replica's version of the document, as JSON
     GET  events/NAME     the same JSON as a server-sent event, whenever the document changes
     GET  conflicts       open and resolved conflicts, with statistics for each resolution strategy
@@ -28,7 +27,6 @@ from typing import Final
 import msgspec
 from aiohttp import WSCloseCode, web
 
-from dwcp.crdt import document_of
 from dwcp.net.frame_rules import FrameError
 from dwcp.wire.client_keys import keys_of_client
 from dwcp.wire.constants import MAX_OPERATION_BYTES, NAME_MAX
@@ -48,28 +46,23 @@ from dwcp.wire.documents.gossip import (
     encode_gossip,
     read_token,
 )
-from dwcp.wire.documents.operations import SyncMessage, decode_sync_message
+from dwcp.wire.documents.operations import SyncMessage
 from dwcp_replica.api.connect import ClientSockets, serve_frames
 from dwcp_replica.api.connection_limit import ConnectionLimit
-from dwcp_replica.api.envelopes import MESSAGE_PACK
 from dwcp_replica.api.host import (
     ClientService,
     DocumentsBusyError,
     DocumentService,
-    DocumentsFullError,
     Host,
 )
 from dwcp_replica.api.metrics import ReplicaMetrics
-from dwcp_replica.api.problems import RequestError, not_running, read_message
+from dwcp_replica.api.problems import RequestError, not_running
 from dwcp_replica.api.reply_routes import REVOKED
 from dwcp_runtime.frame_socket import FrameSocket
-from dwcp_runtime.http_server import exempt, take_turn, trust
+from dwcp_runtime.http_server import exempt, trust
 
 FRAME_BYTES_MAX: Final = MAX_OPERATION_BYTES + 524_288
 WRITE_BYTES: Final = 65_536
-OPERATIONS_MAX: Final = 256
-_CHECK_S: Final = 0.0001
-"""The estimated time to check a signature. It is used to throttle POSTs, which need no login."""
 TOKEN_MS_MAX: Final = 3_600_000
 KEEP_ALIVE_S: Final = 15.0
 BUSY: Final = "too many requests wait for this replica's documents: try later, or another replica"
@@ -128,7 +121,6 @@ class DocumentsHandler:
     def routes(self, app: web.Application) -> None:
         """Register the routes."""
         app.router.add_get("/dwcp/v1/docs/connect", self.connect)
-        app.router.add_post("/dwcp/v1/docs/operations", self.post)
         app.router.add_get("/dwcp/v1/docs/conflicts", self.conflicts)
         app.router.add_get("/dwcp/v1/docs/conflicts/{name:.+}", self.conflicts_of)
         app.router.add_get("/dwcp/v1/docs/view/{name:.+}", self.view)
@@ -258,36 +250,6 @@ class DocumentsHandler:
         return None
 
     # --- requests --------------------------------------------------------------------------------
-
-    async def post(self, request: web.Request) -> web.Response:
-        """Accept operations. Answers 200 with receipts for those that are now durable."""
-        if self._host.documents() is None:
-            raise not_running(self._host.readiness())
-        message = await read_message(request, FRAME_BYTES_MAX, decode_sync_message)
-        documents = self._documents()  # the replica may have stopped during the upload
-        if len(message.operations) > OPERATIONS_MAX:
-            text = f"at most {OPERATIONS_MAX} operations at once: send several requests"
-            raise RequestError(413, "too-large", text)
-        for operation in message.operations:
-            name = document_of(operation)
-            # This endpoint has no login, so we trust only what is signed: each operation's author
-            # and document name. The unsigned `message.document` must equal that name.
-            if name != message.document or not documents.allows(operation.author, name, write=True):
-                raise RequestError(
-                    403,
-                    "permission",
-                    "an author lacks write permission, or an operation is for another document",
-                )
-        if len(documents.within_quota(message.operations)) < len(message.operations):
-            raise RequestError(507, "documents-full", QUOTA)
-        await take_turn(request, 0, len(message.operations) * _CHECK_S)
-        try:
-            receipts = await documents.submit(message.document, message.operations)
-        except DocumentsBusyError:
-            raise RequestError(503, "documents-busy", BUSY) from None
-        except DocumentsFullError as error:
-            raise RequestError(507, "documents-full", str(error)) from None
-        return web.Response(body=msgspec.msgpack.encode(receipts), content_type=MESSAGE_PACK)
 
     async def view(self, request: web.Request) -> web.Response:
         """Return the document and its heads (the hashes of its newest edits) as JSON, or 404."""

@@ -16,7 +16,6 @@ from dwcp.crdt import Operation
 from dwcp.wire.accusation import Accusation
 from dwcp.wire.chain import EntryHeader
 from dwcp.wire.documents.gossip import ClientGossip
-from dwcp.wire.documents.operations import Receipt
 from dwcp.wire.envelope import Envelope, Rejected
 from dwcp.wire.epoch_chain import CertifiedRecord
 from dwcp.wire.query import Query
@@ -128,10 +127,6 @@ class ClientService(Protocol):
         ...
 
 
-class DocumentsFullError(Exception):
-    """The memory for documents has no room for an edit. The message says what to do."""
-
-
 class DocumentsBusyError(Exception):
     """The caller has too many document requests in the queue, or the replica is stopping."""
 
@@ -172,10 +167,6 @@ class DocumentService(Protocol):
 
     def receive_from_client(self, link: int, message: ClientGossip, size_bytes: int) -> bool:
         """Queue a permitted message from a client. False if the client's queue is full."""
-        ...
-
-    async def submit(self, document: str, operations: Sequence[Operation]) -> list[Receipt]:
-        """Apply operations. Returns receipts for the valid ones, once they are durable."""
         ...
 
     def count(self) -> int:

@@ -183,8 +183,9 @@ class Gossip:
     def deliver(
         self, operation: Operation, *, is_from_log: bool = False, author: Link | None = None
     ) -> DocumentUpdate:
-        """Apply an operation that arrived through the consensus log or in an HTTP request.
+        """Apply an operation that arrived outside of an exchange.
 
+        If it `is_from_log`, all members get it, so we do not pass it on.
         `author` is a client that has the operation already.
         """
         name = document_of(operation)

@@ -10,8 +10,8 @@ import pytest
 
 from dwcp.crdt import Document, MultiValue, Resolutions, Strategies, conflicts
 from dwcp.crdt.replication.sync import SyncState, generate, receive
-from dwcp.wire.documents.operations import Operation, decode_sync_message
-from support.crdt.people import document, rules, signers
+from dwcp.wire.documents.operations import Operation
+from support.crdt.people import decode_sync_message, document, rules, signers
 
 
 def set_mv(replica: Document, author: int, value: str) -> None:

@@ -24,11 +24,18 @@ from dwcp.wire.documents.operations import (
     OperationBody,
     Summary,
     SyncMessage,
-    decode_sync_message,
     operation_signing_bytes,
 )
 from support.crdt.histories import random_edit
-from support.crdt.people import GENESIS, document, dots, reused_counters, rules, signers
+from support.crdt.people import (
+    GENESIS,
+    decode_sync_message,
+    document,
+    dots,
+    reused_counters,
+    rules,
+    signers,
+)
 from support.factor import scaled
 from support.seeds import seeds
 

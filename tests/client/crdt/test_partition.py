@@ -14,8 +14,7 @@ import pytest
 from dwcp.crdt import Document
 from dwcp.crdt.replication.sync import SyncState, generate, is_equal, receive
 from dwcp.wire.documents.gossip import encode_gossip
-from dwcp.wire.documents.operations import decode_sync_message
-from support.crdt.people import document, rules, signers
+from support.crdt.people import decode_sync_message, document, rules, signers
 from support.factor import scaled
 
 ONE_WAY_MS = 50.0

@@ -25,10 +25,11 @@ from dwcp.net.tls import pinned
 from dwcp.wire.audit import ARCHIVE_ID_BYTES, ArchivePrepared, ArchivePrepareRequest
 from dwcp.wire.constants import VALID_MS
 from dwcp.wire.documents.names import DocumentCreateRequest
+from dwcp.wire.documents.operations import encode_document
 from dwcp.wire.envelope import Rejected
 from dwcp.wire.epoch_chain import records_file
 from dwcp.wire.hello import ServerHello, client_hello
-from dwcp.wire.operations import RangeRequest
+from dwcp.wire.operations import DocumentRequest, RangeRequest
 from dwcp.wire.records import NO_ADMIN, AdminChange
 from dwcp.wire.signing import ZERO_HASH, Signer
 from dwcp.wire.sites import Approval, Prefix, SiteMember, SitesOrder
@@ -188,8 +189,9 @@ async def test_an_unfinished_list_is_charged_and_frees_the_sites_place(
             document = Document(name, rules, incarnation)
             with document.edit(raw.signer, chain.current.epoch) as edit:
                 edit.increment("count")
-            submit = partial(replica.documents().submit, name, list(document.operations()))
-            await until(submit, what="a receipt")
+            request = DocumentRequest(name, (encode_document(edit.operation),))
+            await cluster.http.post(cluster.places[0], raw.envelope(request))
+        await until(lambda: replica.documents().count() == 2, what="both documents")
 
         paris = chain.current.members[0]
         permit = make_permit(chain.genesis, signer("ohio"), 1)

@@ -12,10 +12,9 @@ from dwcp.crdt import DocumentStore
 from dwcp.crdt.replication.image_transfer import ImageDownload
 from dwcp.wire.documents.frontiers import image_digest
 from dwcp.wire.documents.gossip import encode_gossip
-from dwcp.wire.documents.operations import decode_sync_message
 from dwcp_replica.documents import ROUND_MS, Gossip
 from dwcp_runtime.wire.gossip import GossipMessage, decode_frame
-from support.crdt.people import document, rules, signers
+from support.crdt.people import decode_sync_message, document, rules, signers
 from support.factor import scaled
 from support.gossip.world import World
 from support.replica.mutations import mutated

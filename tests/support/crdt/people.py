@@ -10,9 +10,11 @@ from functools import cache
 from dwcp.crdt import Document, Rules
 from dwcp.crdt.coverage import dot_of
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
-from dwcp.wire.documents.operations import Operation, decode_operation_header
+from dwcp.wire.decoders import decoder_of
+from dwcp.wire.documents.operations import Operation, SyncMessage, decode_operation_header
 
 GENESIS = b"g" * 32
+decode_sync_message = decoder_of(SyncMessage)
 
 
 @cache

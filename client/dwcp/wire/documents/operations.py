@@ -309,10 +309,6 @@ decode_operation: Callable[[bytes], Operation] = canonical_decoder_of(Operation)
 """Decode one operation. Raises msgspec.DecodeError, which names the invalid field."""
 
 
-decode_sync_message: Callable[[bytes], SyncMessage] = decoder_of(SyncMessage)
-"""Decode a sync message. Raises msgspec.DecodeError, which names the invalid field."""
-
-
 def encode_document(message: Operation | OperationBody | SyncMessage | Receipt) -> bytes:
     """Encode any struct of this module as MessagePack."""
     return msgspec.msgpack.encode(message)

@@ -55,7 +55,7 @@ from dwcp_runtime.wire.backup import Versions, Witness
 from dwcp_runtime.wire.gossip import GossipMessage
 
 REQUEST_BYTES: Final = 8192
-"""In the queue, the size of an HTTP request is the size of its body plus this overhead."""
+"""In the queue, each HTTP request counts as this many bytes."""
 READY_BYTES: Final = 65_536
 """Up to this many bytes of frames are prepared in advance for each connection."""
 RECEIPTS_MAX: Final = 4096
@@ -68,7 +68,6 @@ STOP_S_MAX: Final = 5.0
 # These owners are used for jobs that do not come from a known member or client.
 _LOG: Final = "log"
 _BACKUPS: Final = "backups"
-_STRANGERS: Final = "strangers"
 
 T = TypeVar("T")
 _log = logging.getLogger(__name__)
@@ -314,14 +313,6 @@ class DocumentThread:
             return None
         return encode(keys.access.of(client).rights)
 
-    async def submit(self, document: str, operations: Sequence[Operation]) -> list[Receipt]:
-        """Apply operations from an HTTP request, and return receipts for the valid ones."""
-        # Queue the job under `_STRANGERS`, because the signatures are not checked yet. If the
-        # claimed author owned the job, a forger could fill that author's share of the queue.
-        size_bytes = sum(len(operation.body) for operation in operations)
-        work = partial(self.member.submit, document, operations)
-        return await self._run_in_turn(_STRANGERS, work, size_bytes)
-
     def count(self) -> int:
         """The number of documents."""
         return len(self.member.store)
@@ -419,9 +410,7 @@ class DocumentThread:
         if self.queue.put(owner, job, size_bytes):
             _post(self._loop, self._queued.set)
 
-    async def _run_in_turn(
-        self, owner: Hashable, work: Callable[[], Coroutine[Any, Any, T]], size_bytes: int = 0
-    ) -> T:
+    async def _run_in_turn(self, owner: Hashable, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Queue a coroutine for the documents' loop, and wait for its result.
 
         Raises DocumentsBusyError if the owner's share of the queue is full.
@@ -433,7 +422,7 @@ class DocumentThread:
             task.add_done_callback(partial(_pass_on, answer))
             answer.add_done_callback(lambda _: _post(self._loop, task.cancel))
 
-        if not self._offer(owner, start, REQUEST_BYTES + size_bytes):
+        if not self._offer(owner, start, REQUEST_BYTES):
             raise DocumentsBusyError
         return await asyncio.wrap_future(answer)
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Final
@@ -59,7 +59,6 @@ class DocumentWriter:
         self._queued: deque[tuple[Document, Operation]] = deque()
         self._deleted: set[str] = set()
         """The names of deleted documents that still have rows in the file."""
-        self._waiters: dict[bytes, list[asyncio.Future[None]]] = {}
         self._has_work = asyncio.Event()
         self._thread = ThreadPoolExecutor(1, "dwcp-documents-disk")
 
@@ -75,14 +74,6 @@ class DocumentWriter:
             self._release(operation_hash)
         self._deleted.add(document.name)
         self._has_work.set()
-
-    async def until_saved(self, hashes: Iterable[bytes]) -> None:
-        """Wait until none of these operations is pending."""
-        for operation_hash in hashes:
-            if operation_hash in self.pending:
-                waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-                self._waiters.setdefault(operation_hash, []).append(waiter)
-                await waiter
 
     def count_durable(self, document: Document) -> int:
         """Count the document's operations that come before the first pending one."""
@@ -155,9 +146,6 @@ class DocumentWriter:
 
     def _release(self, operation_hash: bytes) -> None:
         self.pending.discard(operation_hash)
-        for waiter in self._waiters.pop(operation_hash, ()):
-            if not waiter.done():
-                waiter.set_result(None)
         self._on_saved(operation_hash)
 
     async def _retry(self, write: Callable[[], asyncio.Future[None]]) -> None:

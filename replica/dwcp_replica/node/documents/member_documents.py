@@ -58,7 +58,6 @@ from dwcp.wire.operations import DocumentRequest
 from dwcp.wire.quorum import faulty_max
 from dwcp.wire.records import EpochRecord, scope_of
 from dwcp.wire.signing import Signer
-from dwcp_replica.api.host import DocumentsFullError
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.documents import Gossip
 from dwcp_replica.documents.catch_up import DocumentCatchUp
@@ -320,22 +319,6 @@ class MemberDocuments:
 
     def _send_receipt(self, link: Link, receipt: Receipt) -> None:
         self._sinks[link].receipt(receipt)
-
-    async def submit(self, document: str, operations: Sequence[Operation]) -> list[Receipt]:
-        """Apply operations. Returns receipts for the valid ones, once they are durable.
-
-        If the operations exceed the quota, raises DocumentsFullError and applies none of them.
-        """
-        if document not in self.store:
-            return []
-        if len(self._fitting(document, operations)) < len(operations):
-            raise DocumentsFullError(self.quotas.refusal)
-        for operation in operations:
-            self._merge(document, partial(self.gossip.deliver, operation))
-        hashes = [operation.hash() for operation in operations]
-        await self.writer.until_saved(hashes)
-        receipts = (self._receipt(document, operation_hash) for operation_hash in hashes)
-        return [receipt for receipt in receipts if receipt is not None]
 
     def deliver(self, request: DocumentRequest) -> None:
         """Take operations that came through the log."""

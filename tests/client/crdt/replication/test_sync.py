@@ -25,11 +25,18 @@ from dwcp.wire.documents.operations import (
     OperationBody,
     Summary,
     SyncMessage,
-    decode_sync_message,
     operation_signing_bytes,
 )
 from support.crdt.histories import typed
-from support.crdt.people import GENESIS, Members, document, reused_counters, rules, signers
+from support.crdt.people import (
+    GENESIS,
+    Members,
+    decode_sync_message,
+    document,
+    reused_counters,
+    rules,
+    signers,
+)
 
 ROUNDS_MAX = 60
 

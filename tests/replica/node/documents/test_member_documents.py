@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -134,6 +134,18 @@ async def member_at(
     member.close()
 
 
+async def submit(member: MemberDocuments, operations: Sequence[Operation]) -> list[Receipt]:
+    """Send operations as a client does, wait until they are saved, and return their receipts."""
+    hashes = tuple(operation.hash() for operation in operations)
+    sink = RecordingSink()
+    member.connect(CLIENTS, sink)
+    member.take(CLIENTS, msgspec.structs.replace(FULL, operations=tuple(operations)), 1000)
+    member.take(CLIENTS, Claim("notes", hashes), 1000)
+    await until(lambda: member.writer.pending.isdisjoint(hashes), what="they are saved")
+    member.disconnect(CLIENTS)
+    return sink.receipts
+
+
 def only_genuine(document: Document, extra: tuple[Operation, ...] = ()) -> bool:
     return set(document.graph.hashes) <= {*HASHES, *(operation.hash() for operation in extra)}
 
@@ -208,7 +220,7 @@ async def test_a_members_claims_for_receipts_are_throttled(tmp_path: Path) -> No
     # One claim uses up the share.
     small = partial(Allowance, 1e-9, 1e-6, wait_ms_max=throttle.PAUSE_MS_MAX)
     async with member_at(tmp_path, small) as member:
-        await member.submit("notes", OPERATIONS)
+        await submit(member, OPERATIONS)
         for peer in (1, 2):
             member.connect(peer, RecordingSink())
             for _ in range(10):
@@ -258,7 +270,12 @@ async def test_sending_an_operation_again_gets_no_early_receipt(tmp_path: Path) 
     async with member_at(tmp_path) as member:
         member.connect(1, RecordingSink())
         member.take(1, FULL, 1000)
-        assert len(await member.submit("notes", OPERATIONS)) == len(OPERATIONS)
+        client = RecordingSink()
+        member.connect(CLIENTS, client)
+        member.take(CLIENTS, FULL, 1000)
+        member.take(CLIENTS, Claim("notes", HASHES), 1000)
+        assert not client.receipts
+        await until(lambda: len(client.receipts) == len(OPERATIONS), what="receipts")
         assert member.writer.count_durable(member.store.document("notes")) == len(OPERATIONS)
 
 
@@ -271,7 +288,8 @@ async def test_operations_are_saved_though_the_rest_of_their_message_fails(
         member.connect(1, RecordingSink())
         with pytest.raises(ZeroDivisionError):
             member.take(1, FULL, 1000)
-        assert len(await member.submit("notes", OPERATIONS)) == len(OPERATIONS)
+        monkeypatch.undo()
+        assert len(await submit(member, OPERATIONS)) == len(OPERATIONS)
     async with member_at(tmp_path) as member:
         assert member.store.find("notes").view() == NOTES.view()
 
@@ -289,19 +307,19 @@ async def test_no_receipt_is_signed_for_an_edit_that_an_image_may_drop(tmp_path:
     async with member_at(tmp_path) as member:
         closed = {author_of(MEMBERS.client.public_key): 0}
         member.store.find("notes").graph.coverage = Coverage(closed=closed)
-        receipts = await member.submit("notes", OPERATIONS)
+        receipts = await submit(member, OPERATIONS)
         assert tuple(receipt.operation for receipt in receipts) == HASHES[1:]
         member.follow("notes", Frontier((), b"", 2, 1), 1)
-        assert await member.submit("notes", OPERATIONS) == []
+        assert await submit(member, OPERATIONS) == []
 
 
 async def test_replaying_the_log_does_not_delete_a_later_document(tmp_path: Path) -> None:
     async with member_at(tmp_path) as member:
-        await member.submit("notes", OPERATIONS)
+        await submit(member, OPERATIONS)
         member.follow_all({}, 0)
         assert member.store.find("notes").view() == NOTES.view()
         member.follow_all({}, 1)
-        assert await member.submit("notes", OPERATIONS) == []
+        assert await submit(member, OPERATIONS) == []
         assert "notes" not in member.store
 
 
@@ -332,7 +350,7 @@ async def test_no_flipped_bit_in_the_file_survives_a_check_and_costs_an_edit(
 ) -> None:
     path = tmp_path / "documents.db"
     async with member_at(tmp_path) as member:
-        await member.submit("notes", OPERATIONS)
+        await submit(member, OPERATIONS)
     content = path.read_bytes()
     used = [offset for offset, byte in enumerate(content) if byte not in b"\0thre"]
     draw = Random(SEED)
@@ -349,13 +367,13 @@ async def test_no_flipped_bit_in_the_file_survives_a_check_and_costs_an_edit(
 async def test_a_write_that_runs_into_damage_repairs_the_file(tmp_path: Path) -> None:
     path = tmp_path / "documents.db"
     async with member_at(tmp_path) as member:
-        await member.submit("notes", OPERATIONS[:2])
+        await submit(member, OPERATIONS[:2])
         await member.writer.scrub(0)
         with path.open("r+b") as file:
             file.seek(4096)
             file.write(bytes(path.stat().st_size - 4096))
         member.writer.file._db.execute("PRAGMA shrink_memory")
-        assert await member.submit("notes", OPERATIONS[2:])
+        assert await submit(member, OPERATIONS[2:])
     async with member_at(tmp_path) as member:
         assert tuple(member.store.find("notes").graph.hashes) == HASHES
 
@@ -363,12 +381,12 @@ async def test_a_write_that_runs_into_damage_repairs_the_file(tmp_path: Path) ->
 async def test_a_repair_waits_for_the_edits_that_were_lost_before_the_start(tmp_path: Path) -> None:
     path = tmp_path / "documents.db"
     async with member_at(tmp_path) as member:
-        await member.submit("notes", OPERATIONS)
+        await submit(member, OPERATIONS)
     flip_bit(path, path.read_bytes().index(OPERATIONS[0].body))
     async with member_at(tmp_path) as member:
         await member.writer.scrub(0)
     async with member_at(tmp_path) as member:
-        await member.submit("notes", OPERATIONS[:1])
+        await submit(member, OPERATIONS[:1])
         await member.writer.scrub(0)
         loaded = member.writer.file.load(member.rules)
         assert tuple(loaded.store.find("notes").graph.hashes) == HASHES
