@@ -41,7 +41,7 @@ LeaderChangeReason = Literal[
     "readmit",
     "joined",
 ]
-"""Why a member began to follow another leader (docs/reference/switching.md)."""
+"""Why a member began to follow another leader (docs/how-to/operations.md)."""
 LinkState = Literal["up", "late", "down"]
 """The state of the link to a peer.
 
