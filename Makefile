@@ -115,10 +115,10 @@ rehearsal: setup-dev ## an hour of production on real Kubernetes, as root; or on
 bench: setup-dev ## compare with etcd, about 15 minutes; writes docs/reference/performance.md
 	@PYTHONPATH=tests:benchmarks $(BIN)/python -m compare etcd values --write
 
-bench-regions: setup-dev ## compare with etcd across regions, about five minutes; needs root; writes docs/reference/regions.md
+bench-regions: setup-dev ## compare with etcd across regions, about five minutes; needs root; writes benchmarks/reports/regions.md
 	@PYTHONPATH=tests:benchmarks $(BIN)/python -m compare regions --write
 
-bench-edits: setup-dev ## compare edits with puts and pycrdt, about five minutes; needs root; writes docs/reference/document-performance.md
+bench-edits: setup-dev ## compare edits with puts and pycrdt, about five minutes; needs root; writes benchmarks/reports/document-performance.md
 	@PYTHONPATH=tests:benchmarks $(BIN)/python benchmarks/edits.py --write
 
 bench-limits: setup-dev ## check the limits on pauses and other times, or ONLY=cli; needs an idle Debian, as root
@@ -128,7 +128,7 @@ bench-all: bench ## bench, and the other measurements of speed, about half an ho
 	@PYTHONPATH=tests:benchmarks $(BIN)/python -m compare lists python cometbft --write
 	@$(BIN)/python benchmarks/targets.py --write
 	@PYTHONPATH=tests $(BIN)/python benchmarks/load/slow_links.py
-	@$(BIN)/python benchmarks/million.py --write docs/reference/memory.md
+	@$(BIN)/python benchmarks/million.py --write benchmarks/reports/memory.md
 	@test -z "$$DWCP_CASES" || PYTHONPATH=tests:benchmarks $(BIN)/python benchmarks/documents.py --traces "$$DWCP_CASES/text_traces" --write
 
 docs: setup-dev ## build the documentation site into build/site; needs Node.js
@@ -163,6 +163,6 @@ generate: reference ## regenerate CRDs, alert rules, reference pages, traces and
 	@$(BIN)/python -m tools.resource_reference > docs/reference/dwcpcluster.md
 	@$(BIN)/python -m grpc_tools.protoc -I gateway --python_out=gateway --pyi_out=gateway gateway/dwcp_gateway/proto/*.proto
 	@$(BIN)/pytest -q tests/replica/consensus/test_traces.py --rewrite
-	@$(BIN)/dwcp sim latency --write docs/reference
+	@$(BIN)/dwcp sim latency --write benchmarks/reports
 
 .PHONY: console picture help setup setup-dev lock demo kube-demo kube-down lint test test-slow test-kube bench bench-regions bench-edits bench-limits bench-all docs generate reference release

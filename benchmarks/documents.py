@@ -49,7 +49,7 @@ from support.crdt.people import GENESIS, Members, signers
 from support.wait import until
 
 T = TypeVar("T")
-PAGE: Final = ROOT / "docs" / "reference" / "document-performance.md"
+PAGE: Final = ROOT / "benchmarks" / "reports" / "document-performance.md"
 BEGIN: Final = "<!-- benchmark:begin -->"
 END: Final = "<!-- benchmark:end -->"
 SIZE_RATIO_MAX: Final = 3

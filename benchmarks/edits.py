@@ -3,7 +3,7 @@
     PYTHONPATH=tests:benchmarks python benchmarks/edits.py [--write]
 
 It counts all bytes on the loopback device of a new network namespace, so it needs Linux and root.
-docs/reference/document-performance.md describes the loads.
+benchmarks/reports/document-performance.md describes the loads.
 """
 
 from __future__ import annotations

@@ -61,7 +61,7 @@ SAMPLED_EVERY = 23
 VISIBLE_S_MAX = 5.0
 TIMEOUT_MS = 120_000
 MIB = 2**20
-PAGE = ROOT / "docs" / "reference" / "fleet.md"
+PAGE = ROOT / "benchmarks" / "reports" / "fleet.md"
 OUTPUT: list[str] = []
 
 

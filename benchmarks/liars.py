@@ -5,8 +5,8 @@
 
 Each cell is a new cluster of four processes with the default settings. The first cell of a protocol
 has one backup down. Exits with 1 if a liar leaves the client less than a third of those writes, or
-makes a write wait for more than five request timeouts. `--write` updates docs/reference/liars.md.
-All cells take about 17 minutes.
+makes a write wait for more than five request timeouts. All cells take about 17 minutes.
+`--write` updates benchmarks/reports/liars.md, and its summary in the docs.
 """
 
 from __future__ import annotations
@@ -26,6 +26,8 @@ from typing import Final
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
 
+from compare.results import write_pages
+
 from dwcp import Client, errors
 from dwcp.wire.records import ModePolicy, Protocol, Settings
 from dwcp_sim.liars.goals import GOALS
@@ -34,7 +36,7 @@ from support.replica.harness import Http, Operator, Place, Processes
 from support.wait import until
 
 ROOT: Final = Path(__file__).resolve().parents[1]
-PAGE: Final = ROOT / "docs" / "reference" / "liars.md"
+PAGE: Final = ROOT / "benchmarks" / "reports" / "liars.md"
 DOWN: Final = "down"
 STARTS_MAX: Final = 3
 SHARE_MIN: Final = 1 / 3
@@ -153,6 +155,7 @@ def main() -> int:
             f"share {os.cpu_count()} cores; the load average was {os.getloadavg()[2]:.1f}."
         )
         PAGE.write_text(rewritten(PAGE.read_text(), "liars", "\n".join((head, "", *rows))))
+        write_pages()
     return 0 if all_met else 1
 
 

@@ -1,6 +1,6 @@
 """Memory, log and state of four replica processes over many operations.
 
-    python benchmarks/memory.py --operations 1000000 --write docs/reference/memory.md
+    python benchmarks/memory.py --operations 1000000 --write benchmarks/reports/memory.md
 
 Writers share one client and overwrite a fixed set of keys; the history is compacted as a user
 would do it. What counts is anonymous memory (`RssAnon`): pages of the state's file belong to the

@@ -1,6 +1,6 @@
 """Four replica processes with many keys: memory, puts, ranges, compaction, and a restart.
 
-    python benchmarks/million.py --keys 1000000 --write docs/reference/memory.md
+    python benchmarks/million.py --keys 1000000 --write benchmarks/reports/memory.md
 
 Keys of 24 and values of 256 bytes. The cost of a put is the processor time of all replicas. It is
 compared with the cost at 10,000 keys in the same run. Anonymous memory as in memory.py; resident
@@ -179,7 +179,7 @@ def page(figures: list[tuple[str, str]], keys: int) -> str:
     about = (
         f"{keys:,} keys, values of 256 bytes, four replica processes and the client on one machine "
         f"with {os.cpu_count()} cores, at commit {commit} (`python benchmarks/million.py --keys "
-        f"{keys} --write docs/reference/memory.md`)."
+        f"{keys} --write benchmarks/reports/memory.md`)."
     )
     rows = [f"| {name} | {value} |" for name, value in figures]
     return "\n".join([about, "", "| what | measured |", "|---|---|", *rows])

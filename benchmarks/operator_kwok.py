@@ -1,6 +1,6 @@
 """The operator with many clusters on a real API server: kwok runs the Pods, one signer answers.
 
-    sudo .venv/bin/python benchmarks/operator_kwok.py --write docs/reference/operator-scale.md
+    sudo .venv/bin/python benchmarks/operator_kwok.py --write benchmarks/reports/operator-scale.md
 
 This measures the operator alone, without replicas. etcd, the API server, the controllers and the
 scheduler are real, in a temporary sandbox. kwok pretends that the Pods run, and one process answers

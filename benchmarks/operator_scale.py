@@ -1,6 +1,6 @@
 """The operator with many clusters: length of rounds, requests to the API server, memory.
 
-    python benchmarks/operator_scale.py --clusters 200 --write docs/reference/operator-scale.md
+    python benchmarks/operator_scale.py --clusters 200 --write benchmarks/reports/operator-scale.md
 
 This runs the operator's real loops for the given number of four-member DWCPClusters. The API server
 is the tests' stand-in, in a separate process. One signer answers for all Pods, each on its own

@@ -7,13 +7,14 @@ from typing import Any, Final
 
 from compare.tables import Run, head, row, source
 
-PAGE: Final = "docs/reference/document-performance.md"
+PAGE: Final = "benchmarks/reports/document-performance.md"
+TYPICAL_LOAD: Final = "200 hosts with their own connections"
 COLUMNS: Final = {"per_second": ",.0f", "p50_ms": ",.1f", "each_kb": ",.1f"}
 
 
-def section(run: Run) -> Iterator[str]:
-    """The tables, and how they were measured."""
-    yield from tables(run["figures"])
+def section(run: Run, only: str | None = None) -> Iterator[str]:
+    """The tables of all loads or of only one, and how they were measured."""
+    yield from tables([figure for figure in run["figures"] if only in (None, figure["load"])])
     libraries = ", ".join(f"{name} {version}" for name, version in run["libraries"].items())
     yield f"Each load ran once, for {run['seconds']:g} s. Measured on {source(run)}, {libraries}."
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from statistics import median
@@ -9,7 +10,7 @@ from typing import Any, Final
 
 from compare import edits_page, modes_page, regions_page, sizing_page
 from compare.tables import Run, head, row, source, values
-from dwcp_sim.page import rewritten
+from dwcp_sim.page import between, rewritten
 
 GATEWAY: Final = "DWCP gateway"
 DATACENTER: Final = "DWCP Datacenter"
@@ -18,6 +19,8 @@ ETCD: Final = regions_page.ETCD
 COMET: Final = "CometBFT"
 REPLICAS: Final = 4
 PERFORMANCE: Final = "docs/reference/performance.md"
+RELIABILITY: Final = "docs/reference/reliability.md"
+LIARS: Final = "benchmarks/reports/liars.md"
 NOT_MEASURED: Final = "Not measured yet."
 NO_FIGURE: Final = "-"
 LARGE: Final = ("pages", "delete", "revoke", "compact")
@@ -37,7 +40,7 @@ def generated(root: Path, runs: Runs) -> dict[Path, str]:
         "README.md": {"figures": _summary(runs) if run else ()},
         "docs/reference/sizing.md": {"cpu": _cpu(runs), "tasks": sizing_page.tasks(runs)},
         "benchmarks/README.md": {"results": _results(runs)},
-        edits_page.PAGE: {"edits": edits_page.section(runs["edits"]) if "edits" in runs else ()},
+        RELIABILITY: {"liars": worst_liar((root / LIARS).read_text())},
     }
     blocks[PERFORMANCE]["values"] = _larger_values(runs["values"]) if "values" in runs else ()
     if modes := runs.get("modes"):
@@ -45,9 +48,15 @@ def generated(root: Path, runs: Runs) -> dict[Path, str]:
         blocks[PERFORMANCE]["modes"] = modes_page.details(modes)
     if comet := runs.get("cometbft"):
         blocks[PERFORMANCE]["cometbft"] = _comet_details(comet)
+    if million := runs.get("million"):
+        blocks[PERFORMANCE]["million"] = _million(million)
+    if edits := runs.get("edits"):
+        blocks[PERFORMANCE]["edits"] = edits_page.section(edits, only=edits_page.TYPICAL_LOAD)
+        blocks[edits_page.PAGE] = {"edits": edits_page.section(edits)}
     files = {}
     if regions := runs.get("regions"):
         files[root / regions_page.PLOT] = regions_page.plot(regions)
+        blocks[PERFORMANCE]["regions"] = regions_page.totals(regions)
         blocks[regions_page.PAGE] = {
             "totals": regions_page.totals(regions),
             "latencies": regions_page.latencies(regions),
@@ -209,6 +218,24 @@ def _large(run: Run) -> Iterator[str]:
         wait = _both(run, case, "seconds", ".2f")
         slowest_write = _both(run, case, "slowest_write_s", ".2f")
         yield row(_title(run, case), cost, _ratio(run, case), wait, slowest_write)
+
+
+def _million(run: Run) -> Iterator[str]:
+    yield from head("one member, with a million values of 256 bytes", "measured")
+    for words, value in run["figures"]:
+        if "MiB" in words or "SIGKILL" in words:
+            yield row(words, value)
+    yield ""
+    yield f"Measured on {source(run)}."
+
+
+def worst_liar(report: str) -> Iterator[str]:
+    """The worst figures in the report on liars, which has no data file."""
+    cells = re.findall(r"(\d+)% \| ([\d.]+) s", between(report, "liars"))
+    percent = min(int(share) for share, _ in cells)
+    wait_s = max(float(wait) for _, wait in cells)
+    yield f"The longest wait was {wait_s:.2f} s. With the worst liar, the client completed"
+    yield f"{percent}% of the writes that it completes while a member is down."
 
 
 def _cpu(runs: Runs) -> Iterator[str]:

@@ -9,8 +9,9 @@ from typing import Final
 
 from compare.tables import Run, head, row, source, values
 
-PAGE: Final = "docs/reference/regions.md"
-PLOT: Final = "docs/reference/regions.svg"
+PAGE: Final = "benchmarks/reports/regions.md"
+PLOT: Final = "benchmarks/reports/regions.svg"
+SUMMARY: Final = "docs/reference/performance.md#across-regions"
 DWCP: Final = "DWCP"
 ETCD: Final = "etcd"
 STORES: Final = (DWCP, ETCD)
@@ -34,7 +35,7 @@ def ratio_away(run: Run, operation: str, field: str = "p50_ms") -> float:
 
 def readme_cells(run: Run) -> list[str]:
     """The latencies of both stores, on average over all regions."""
-    words = "mean get / put, [seven simulated regions](docs/reference/regions.md)"
+    words = f"mean get / put, [seven simulated regions]({SUMMARY})"
     cells = [
         f"{_mean_ms(run, store, 'get'):.0f} / {_mean_ms(run, store, 'put'):.0f} ms"
         for store in STORES
@@ -56,7 +57,7 @@ def totals(run: Run) -> Iterator[str]:
     yield row("idle traffic between regions", *traffic)
     yield row("leader", *(store["leader"] for store in stores))
     yield ""
-    yield f"All figures on this page are from one run: {source(run)}."
+    yield f"Measured on {source(run)}."
 
 
 def latencies(run: Run) -> Iterator[str]:

@@ -42,7 +42,14 @@ def test_a_page_that_is_older_than_its_data_is_noticed(results: ModuleType) -> N
 def test_a_stale_plot_or_row_of_the_regions_is_noticed(results: ModuleType) -> None:
     runs = results.load()
     runs["regions"]["figures"][0]["p50_ms"] += 70
-    assert stale(results, runs) == {"regions.md", "regions.svg", "README.md"}
+    assert stale(results, runs) == {"regions.md", "regions.svg", "performance.md", "README.md"}
+
+
+def test_the_reliability_page_shows_the_worst_figures_of_the_liars(results: ModuleType) -> None:
+    rows = "| pbft | stall | 9 | 100% | 12.50 s | kept |\n| raft | frame | 1 | 9% | 3.00 s | kept |"
+    report = f"<!-- liars:begin -->\n{rows}\n<!-- liars:end -->"
+    text = " ".join(results.page.worst_liar(report))
+    assert re.findall(r"\d[\d.]*", text) == ["12.50", "9"]
 
 
 def test_the_regions_were_measured_with_todays_delays(results: ModuleType) -> None:
@@ -116,10 +123,10 @@ def performance_page(results: ModuleType, runs: dict[str, Any]) -> str:
 def test_the_performance_page_names_each_run_that_it_shows(results: ModuleType) -> None:
     runs = results.load()
     own = {"etcd": invented(results), "values": invented(results) | {"commit": "4567cdef"}}
-    own["modes"] = runs["modes"] | {"commit": "89ab"}
-    own["cometbft"] = runs["cometbft"] | {"commit": "cd01"}
+    later_parts = ["modes", "regions", "cometbft", "million", "edits"]
+    own |= {part: runs[part] | {"commit": part} for part in later_parts}
     page = performance_page(results, runs | own)
-    assert re.findall(r"commit (\w+)", page) == ["0123abcd", "4567cdef", "89ab", "cd01"]
+    assert re.findall(r"commit (\w+)", page) == ["0123abcd", "4567cdef", *later_parts]
     other_digits = str.maketrans("123456789", "234567891")
     others = json.loads(
         json.dumps(runs), parse_float=lambda number: float(number.translate(other_digits))

@@ -9,10 +9,10 @@ import pytest
 from dwcp_sim.measurements.costs import rows, table
 from dwcp_sim.page import between
 
-PAGE = Path(__file__).resolve().parents[3] / "docs" / "reference" / "latency.md"
+PAGE = Path(__file__).resolve().parents[3] / "benchmarks" / "reports" / "latency.md"
 
 
 @pytest.mark.slow
 def test_the_page_shows_the_current_costs() -> None:
-    """To regenerate the page: dwcp sim latency --write docs/reference."""
+    """To regenerate the page: dwcp sim latency --write benchmarks/reports."""
     assert between(PAGE.read_text(), "costs").strip() == table(rows())

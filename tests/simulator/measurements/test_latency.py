@@ -21,7 +21,7 @@ from dwcp_sim.measurements.latency import (
 from dwcp_sim.measurements.latency_page import picture, table
 from dwcp_sim.page import between
 
-DOCS = Path(__file__).resolve().parents[3] / "docs" / "reference"
+REPORTS = Path(__file__).resolve().parents[3] / "benchmarks" / "reports"
 
 
 @pytest.fixture(scope="module")
@@ -47,6 +47,6 @@ def test_the_measured_latency_equals_the_theoretical_minimum(latencies: list[Row
 
 @pytest.mark.slow
 def test_the_page_and_the_picture_are_up_to_date(latencies: list[Row]) -> None:
-    """To regenerate them: dwcp sim latency --write docs/reference."""
-    assert between((DOCS / "latency.md").read_text(), "latency").strip() == table(latencies)
-    assert (DOCS / "latency.svg").read_text() == picture(latencies)
+    """To regenerate them: dwcp sim latency --write benchmarks/reports."""
+    assert between((REPORTS / "latency.md").read_text(), "latency").strip() == table(latencies)
+    assert (REPORTS / "latency.svg").read_text() == picture(latencies)

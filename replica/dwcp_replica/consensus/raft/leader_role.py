@@ -9,7 +9,7 @@ and certificates. A certificate does not wait for the next entry: if there are n
 certificate is sent alone (epochs.md, Clients).
 
 The cost of a write grows with the number of messages and signatures. The leader keeps both numbers
-low (see docs/reference/latency.md for measurements):
+low (see benchmarks/reports/latency.md for measurements):
 
 - While an entry waits for its acks, new requests are collected for the next entry.
 - Acks that are no longer needed are not verified.
