@@ -29,6 +29,8 @@ from support.repository import CASES, NO_CASES
 from support.sandbox.shell import SandboxError
 
 TESTS = Path(__file__).resolve().parent
+RESULTS = TESTS.parent / "build" / "test-results"
+RESULT_PREFIX = "result:"
 SET_MARKERS = {"slow", "kube", "lint"}
 DEFAULT_SELECTION = "not (slow or kube or lint or thorough)"
 THOROUGH_SELECTION = "thorough and not (slow or kube or lint)"
@@ -275,7 +277,27 @@ def tell(record_property: Callable[[str, object], None]) -> Callable[[str], None
     return lambda line: record_property("tell", line)
 
 
+@pytest.fixture
+def save_result(record_property: Callable[[str, object], None]) -> Callable[[str, str], None]:
+    """Add a text to a file in build/test-results. Several tests can share a file."""
+    return lambda file, text: record_property(RESULT_PREFIX + file, text)
+
+
+def write_results(terminalreporter: pytest.TerminalReporter) -> None:
+    """Replace the files for which this run has results, also those of failed tests."""
+    texts: dict[str, list[str]] = {}
+    for report in terminalreporter.getreports("passed") + terminalreporter.getreports("failed"):
+        for name, text in getattr(report, "user_properties", ()):  # a failed import has none
+            if report.when == "call" and name.startswith(RESULT_PREFIX):
+                texts.setdefault(name.removeprefix(RESULT_PREFIX), []).append(text)
+    for file, parts in texts.items():
+        RESULTS.mkdir(parents=True, exist_ok=True)
+        (RESULTS / file).write_text("\n".join(sorted(parts)) + "\n")
+        terminalreporter.write_line(f"results: {RESULTS / file}")
+
+
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    write_results(terminalreporter)
     lines = [
         str(value)
         for report in terminalreporter.getreports("passed")

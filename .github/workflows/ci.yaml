@@ -85,6 +85,13 @@ jobs:
           fetch-depth: 0 # the upgrade test starts from an earlier commit
       - name: Run the job
         run: git config --global --add safe.directory "$PWD" && .ci/run ${{ matrix.job }}
+      - name: Keep the results
+        if: always()
+        uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
+        with:
+          name: ${{ matrix.job }}
+          path: build/test-results
+          if-no-files-found: ignore
 
   weekly:
     if: github.event.schedule == '17 8 * * 6'
@@ -121,6 +128,13 @@ jobs:
           fetch-depth: 0 # the upgrade test starts from an earlier commit
       - name: Run the job
         run: git config --global --add safe.directory "$PWD" && .ci/run ${{ matrix.job }}
+      - name: Keep the results
+        if: always()
+        uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
+        with:
+          name: ${{ matrix.job }}
+          path: build/test-results
+          if-no-files-found: ignore
 
   python:
     strategy:

@@ -38,13 +38,15 @@ NEVER_REFUSED = {
 
 
 @pytest.mark.slow
-async def test_mutated_frames_change_nothing(tmp_path: Path) -> None:
+async def test_mutated_frames_change_nothing(
+    tmp_path: Path, save_result: Callable[[str, str], None]
+) -> None:
     print(f"replay: DWCP_FUZZ_SEED={SEED} DWCP_TEST_FACTOR={FACTOR} pytest {__name__}")
     tally = Tally(FRAMES)
     draw = Random(SEED)
     for target in targets(tmp_path):
         target.disturb(tally, draw)
-    print("\n".join(tally.lines()))
+    save_result("messages-from-strangers.txt", "\n".join(tally.lines()))
     assert {kind.__name__ for kind in get_args(Incoming)} <= set(tally.counts)
     for kind, counts in tally.counts.items():
         assert counts.total() == FRAMES

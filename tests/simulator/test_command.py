@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
@@ -110,17 +111,23 @@ def test_a_campaign_stops_at_its_time_limit() -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_a_campaign_with_new_seeds_finds_no_violation() -> None:
+def test_a_campaign_with_new_seeds_finds_no_violation(
+    save_result: Callable[[str, str], None],
+) -> None:
     """A failure prints its seed. A long campaign also fails if it misses a rare event."""
     result = run("campaign", "--seconds", str(scaled(60)), "-o", "json")
+    save_result("campaign.json", result.stdout)
     assert result.exit_code == 0, result.output
     summary = json.loads(result.stdout)
     assert summary["with_crash_or_view_change"] > summary["runs"] / 2
 
 
 @pytest.mark.slow
-def test_a_campaign_of_sites_with_new_seeds_finds_no_violation() -> None:
+def test_a_campaign_of_sites_with_new_seeds_finds_no_violation(
+    save_result: Callable[[str, str], None],
+) -> None:
     result = run("campaign", "--sites", "--seconds", str(scaled(24)))
+    save_result("campaign-sites.txt", result.stdout)
     assert result.exit_code == 0, result.output
 
 

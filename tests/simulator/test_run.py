@@ -9,7 +9,6 @@ import pytest
 from dwcp.wire.records import Protocol
 from dwcp_replica.consensus.coverage import REACHED
 from dwcp_sim.bugs.bug_hunt import Setting
-from dwcp_sim.campaign import FailedRun, Summary, campaign, write_summary
 from dwcp_sim.faults import (
     Crash,
     Cut,
@@ -32,7 +31,6 @@ from dwcp_sim.faults import (
     Switch,
 )
 from dwcp_sim.liars.registry import LIARS, LIARS_OF
-from dwcp_sim.page import marks
 from dwcp_sim.run import Report, Simulation, simulate
 from dwcp_sim.scenario import derive
 from support.factor import scaled
@@ -260,22 +258,3 @@ def test_a_member_without_its_volume_does_not_come_back() -> None:
     simulation = Simulation(Setting(n=4, liars={}, faults=(LoseVolume(0, 300),)).scenario(4))
     assert simulation.run().operations == 20
     assert not simulation.hosts[0].up
-
-
-@pytest.mark.slow
-def test_a_campaign_is_written_between_its_marks() -> None:
-    summary = campaign(5, lambda runs: runs == 3, lambda _failure: None)
-    begin, end = marks("campaign")
-    page = write_summary(f"a\n{begin}\nold\n{end}\nb\n", summary, 6.0, "abc1234")
-    assert "3 runs in 6 s (30 a minute), 0 violations, first seed 5, at commit abc1234" in page
-    assert f"| client operations answered | {summary.operations} |" in page
-    assert "old" not in page
-    assert page.endswith("b\n")
-
-
-def test_a_failed_run_is_written_with_its_replay_command() -> None:
-    summary = Summary(1, runs=1, violations=1)
-    summary.failures.append(FailedRun(1, "Violation: agreement: ...", "dwcp sim --seed 1"))
-    page = write_summary("\n".join(marks("campaign")), summary, 1.0, "abc1234")
-    assert "1 violations" in page
-    assert "`dwcp sim --seed 1`" in page

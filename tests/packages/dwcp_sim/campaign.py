@@ -12,7 +12,6 @@ from dwcp_sim import events
 from dwcp_sim.answers.run import simulate_answers
 from dwcp_sim.answers.scenarios import derive_answers
 from dwcp_sim.checks.violation import Violation
-from dwcp_sim.page import rewritten
 from dwcp_sim.run import Report, Simulation
 from dwcp_sim.scenario import Scenario, derive, short
 from dwcp_sim.sites.contest import Contest
@@ -90,10 +89,6 @@ class Summary:
         self.entries_final += report.executed
         self.messages_refused += report.refused
         self.recovered_ms_max = max(self.recovered_ms_max, report.recovered_ms)
-
-    def groups(self) -> dict[str, dict[str, int]]:
-        """The numbers of runs by size, lie and fault."""
-        return {"replicas": self.by_replicas, "lie": self.by_liar, "fault": self.by_fault}
 
 
 def _count(counts: dict[str, int], names: Iterable[str]) -> None:
@@ -186,57 +181,3 @@ def replay(scenario: Scenario, n: int | None = None, protocol: Protocol | None =
     if scenario.network != original.network or scenario.uneven != original.uneven:
         words.append("--calm")
     return " ".join(words)
-
-
-def write_summary(
-    page: str,
-    summary: Summary,
-    seconds: float,
-    commit: str,
-    *,
-    sites: bool = False,
-    answers: bool = False,
-) -> str:
-    """Return the page with this campaign's summary. `commit` is the tested version."""
-    kind = "answers" if answers else "sites"
-    command = f"dwcp sim campaign --{kind}" if sites or answers else "dwcp sim campaign"
-    command_line = f"{command} --seconds {seconds:.0f} --write docs/design/test-results.md"
-    runs_per_minute = 60 * summary.runs / seconds
-    head = (
-        f"{summary.runs:,} runs in {seconds:,.0f} s ({runs_per_minute:,.0f} a minute), "
-        f"{summary.violations} violations, first seed {summary.first_seed}, at commit {commit} "
-        f"(`{command_line}`)."
-    )
-
-    rows = {
-        "with a crash or a view change": summary.with_crash_or_view_change,
-        "with a view change": summary.with_view_changes,
-        "with a crash": summary.with_crashes,
-        "with liars": summary.with_liars,
-        "in which a member was convicted": summary.with_evidence,
-        "with Ed25519 and encoded frames": summary.with_real_signatures,
-        "client operations answered": summary.operations,
-        "entries made final": summary.entries_final,
-        "messages refused": summary.messages_refused,
-        "longest recovery, in simulated ms": summary.recovered_ms_max,
-        **summary.answers,
-    }
-
-    lines = [f"| {name} | {value:,} |" for name, value in rows.items()]
-    lines += [
-        f"| by {name} | {_format_counts(counts)} |" for name, counts in summary.groups().items()
-    ]
-    lines += [f"| **violation** | `{failure.replay}` |" for failure in summary.failures]
-    if sites or answers:
-        return rewritten(page, kind, "\n".join([head, "", "| | |", "|---|---|", *lines]))
-    lines += ["", "| rare event | runs in which it happened |", "|---|---|"]
-    lines += [f"| {name} | {runs:,} |" for name, runs in sorted(summary.by_event.items())]
-    return rewritten(page, "campaign", "\n".join([head, "", "| | |", "|---|---|", *lines]))
-
-
-def _numeric_order(name: str) -> tuple[int, str]:
-    return (int(name), "") if name.isdigit() else (0, name)
-
-
-def _format_counts(counts: dict[str, int]) -> str:
-    return ", ".join(f"{name}: {counts[name]:,}" for name in sorted(counts, key=_numeric_order))

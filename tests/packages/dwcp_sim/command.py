@@ -227,7 +227,6 @@ def _describe_summary(summary: dict[str, object]) -> str:
 @click.option("--seed", type=int, help="The first seed (default: a new one).")
 @click.option("--replicas", type=REPLICAS, help="Number of members (default: chosen by the seed).")
 @click.option("--operations", default=20, show_default=True, help="Client operations in a run.")
-@click.option("--write", type=click.Path(path_type=Path), help="Write the summary to this page.")
 @click.option("--protocol", type=PROTOCOL, help="The first protocol (default: chosen by the seed).")
 @click.option("--short", is_flag=True, help="4 members, one crash or silent leader, no liars.")
 @SITES
@@ -238,7 +237,6 @@ def campaign(
     seed: int | None,
     replicas: str | None,
     operations: int,
-    write: Path | None,
     protocol: Protocol | None,
     short: bool,
     sites: bool,
@@ -250,10 +248,9 @@ def campaign(
     Also counts the rare events that the source code names. A campaign of at least 5,000 runs fails
     if one of them never happened.
     """
-    if short and (sites or answers or write or replicas or protocol or operations != 20):
+    if short and (sites or answers or replicas or protocol or operations != 20):
         raise click.UsageError("--short can only be combined with --seconds and --seed")
     from dwcp_sim.campaign import campaign as run
-    from dwcp_sim.campaign import write_summary
     from dwcp_sim.events import RUNS_MIN
 
     first_seed = secrets.randbits(32) if seed is None else seed
@@ -288,11 +285,6 @@ def campaign(
     else:
         _print_statistics(statistics)
 
-    if write is not None:
-        page = write.read_text()
-        page = write_summary(page, summary, spent_s, tested_commit, sites=sites, answers=answers)
-        write.write_text(page)
-
     # Restricted runs cannot reach every event, and a short campaign may miss one by chance.
     is_restricted = short or sites or answers or n or protocol
     has_missed_events = not is_restricted and summary.runs >= RUNS_MIN and summary.never
@@ -306,15 +298,10 @@ def campaign(
 @click.option(
     "--seconds", type=Duration(0), default="5m", show_default=True, help="The limit for each bug."
 )
-@click.option(
-    "--write",
-    type=click.Path(path_type=Path),
-    help="Write the table to this page. With --only, write only these rows.",
-)
 @RESULT
-def planted(only: tuple[str, ...], seconds: float, write: Path | None) -> None:
+def planted(only: tuple[str, ...], seconds: float) -> None:
     """Put known bugs into the engine, one at a time, and check that the simulator finds each."""
-    from dwcp_sim.bugs.bug_hunt import hunt, write_table
+    from dwcp_sim.bugs.bug_hunt import hunt
     from dwcp_sim.bugs.planted_bugs import PLANTED
 
     unknown = sorted(set(only) - set(PLANTED))
@@ -345,8 +332,6 @@ def planted(only: tuple[str, ...], seconds: float, write: Path | None) -> None:
     ]
     headings = ("result", "seconds", "seeds", "bug", "details")
     show([asdict(result) for result in results], table(headings, rows))
-    if write is not None:
-        write.write_text(write_table(write.read_text(), results, commit(), add=bool(only)))
     sys.exit(0 if all(result.caught for result in results) else 1)
 
 

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import os
-import re
 from collections.abc import Callable
-from pathlib import Path
 from random import Random
 
 import pytest
@@ -43,12 +41,12 @@ FOLLOWED = {"RecordsPage", "Panics", "SwitchProof"}
 
 
 @pytest.mark.slow
-def test_mutated_frames_change_nothing() -> None:
+def test_mutated_frames_change_nothing(save_result: Callable[[str, str], None]) -> None:
     """Tried at every step of several scenarios, which must continue unharmed."""
     print(f"replay: DWCP_FUZZ_SEED={SEED} DWCP_TEST_FACTOR={FACTOR} pytest {__name__}")
     tally = Tally(FRAMES)
     Interference(tally, Random(SEED)).run()
-    print("\n".join(tally.lines()))
+    save_result("messages-from-members.txt", "\n".join(tally.lines()))
     assert set(tally.counts) == KINDS
     assert all(counts.total() == FRAMES for counts in tally.counts.values())
     for kind in KINDS - QUESTIONS - FOLLOWED:
@@ -66,12 +64,6 @@ def test_every_kind_of_message_occurs_in_some_scenario() -> None:
     for script in SCRIPTS:
         script(hear)
     assert kinds == KINDS
-
-
-def test_the_published_results_cover_every_kind() -> None:
-    page = (Path(__file__).parents[3] / "docs/design/test-results.md").read_text()
-    listed = set(re.findall(r"^\| a member \| (\w+) \|", page, re.MULTILINE))
-    assert listed == KINDS, "run the command above the table of changed messages"
 
 
 def any_term_is_believed(patches: Patches) -> None:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
+from dataclasses import asdict
 
 import pytest
 from click.testing import CliRunner
@@ -23,8 +25,9 @@ def test_a_retired_key_misleads_a_member_only_until_it_has_caught_up() -> None:
 
 
 @pytest.mark.slow
-def test_a_campaign_convicts_only_liars() -> None:
+def test_a_campaign_convicts_only_liars(save_result: Callable[[str, str], None]) -> None:
     summary = campaign(1, lambda runs: runs == 4, print, answers=True)
+    save_result("campaign-answers.json", json.dumps(asdict(summary), indent=2))
     assert summary.failures == []
     assert summary.answers["accusations tried"] > 1000
     assert summary.answers["honest answers compared"] > 100

@@ -5,7 +5,8 @@ from __future__ import annotations
 import importlib
 import inspect
 import pkgutil
-import re
+import tomllib
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,29 +14,24 @@ import pytest
 
 import dwcp_sim
 from dwcp_replica.consensus.log.certificates import Membership
-from dwcp_sim.bugs.bug_hunt import HuntResult, hunt, planted, write_table
+from dwcp_sim.bugs.bug_hunt import hunt, planted
 from dwcp_sim.bugs.planted_bugs import PLANTED
-from dwcp_sim.page import between, marks
 from dwcp_sim.run import simulate
 
-RESULTS = Path(__file__).resolve().parents[3] / "docs" / "design" / "test-results.md"
-
-
-def recorded_seed(name: str) -> int:
-    """The seed that exposed a bug in the last recorded search."""
-    row = re.search(rf"\| {re.escape(name)} \| yes \| (\d+) \|", RESULTS.read_text())
-    return 1 if row is None else int(row[1])
+FIRST_SEEDS = tomllib.loads(Path(__file__).with_name("first_seeds.toml").read_text())
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", PLANTED)
-def test_a_planted_bug_is_caught(name: str) -> None:
+def test_a_planted_bug_is_caught(name: str, save_result: Callable[[str, str], None]) -> None:
     """Search all of the bug's seeds, but begin with the one that exposed it last time."""
-    first_seed = recorded_seed(name)
+    first_seed = FIRST_SEEDS.get(name, 1)
     result = hunt(PLANTED[name], first_seed=first_seed)
     if first_seed > 1 and not result.failure:
         result = hunt(replace(PLANTED[name], seeds_max=first_seed - 1))
+    verdict = f"caught with seed {result.seeds}" if result.caught else "NOT CAUGHT"
+    save_result("planted-bugs.txt", f"{name}: {verdict}: {result.failure}")
     print(f"replay: dwcp sim planted --only {name}")
     assert result.caught, f"{name} ({PLANTED[name].description}): {result.failure or 'not caught'}"
 
@@ -88,43 +84,6 @@ def test_a_patch_that_no_longer_fits_the_engine_does_not_count_as_caught() -> No
     assert "AttributeError" in result.failure
 
 
-def test_the_table_is_written_between_its_marks() -> None:
-    rows = [
-        HuntResult("one", caught=True, seeds=3, seconds=1.25, failure="Violation: a|b"),
-        HuntResult("two", caught=False, seeds=9, seconds=0.0, failure=""),
-    ]
-    begin, end = marks("planted")
-    page = write_table(f"before\n{begin}\nold\n{end}\nafter\n", rows, "abc1234")
-    assert "| one | yes | 3 | 1.2 | Violation: a/b |" in page
-    assert "| two | **no** | 9 | 0.0 |  |" in page
-    assert "abc1234" in page
-    assert "old" not in page
-    assert page.startswith("before\n")
-    assert page.endswith("after\n")
-
-
-def test_updating_some_rows_keeps_the_others() -> None:
-    begin, end = marks("planted")
-    first = [
-        HuntResult("one", caught=True, seeds=3, seconds=1.0, failure="a"),
-        HuntResult("two", caught=True, seeds=1, seconds=2.0, failure="b"),
-    ]
-    page = write_table(f"{begin}\n{end}\n", first, "abc1234")
-    again = [HuntResult("two", caught=True, seeds=5, seconds=4.0, failure="c")]
-    page = write_table(page, again, "def5678", add=True)
-    assert "2 of 2 bugs were caught, in 5 s on one core; the last run was at commit def5678" in page
-    assert "| one | yes | 3 | 1.0 | a |" in page
-    assert "| two | yes | 5 | 4.0 | c |" in page
-    assert "| two | yes | 1 |" not in page
-
-
-def test_a_page_without_marks_says_which_to_add() -> None:
-    with pytest.raises(ValueError, match=r"<!-- planted:begin -->"):
-        write_table("a page\n", [], "abc1234")
-
-
 @pytest.mark.lint
-def test_the_page_lists_every_planted_bug() -> None:
-    table = between(RESULTS.read_text(), "planted")
-    missing = [name for name in PLANTED if f"| {name} | yes |" not in table]
-    assert not missing, "regenerate it: dwcp sim planted --write docs/design/test-results.md"
+def test_first_seeds_name_bugs_that_exist() -> None:
+    assert FIRST_SEEDS.keys() <= PLANTED.keys()

@@ -1,6 +1,6 @@
-"""Mutates many frames of every kind, and writes the results to a documentation page.
+"""Mutates many frames of every kind, and prints a table of the outcomes.
 
-PYTHONPATH=tests python -m support.replica.fuzz --frames 100000 --write docs/design/test-results.md
+PYTHONPATH=tests python -m support.replica.fuzz --frames 100000
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ from tempfile import TemporaryDirectory
 import click
 
 from dwcp_sim.command import commit
-from dwcp_sim.page import rewritten
 from support.consensus.interference import Interference
 from support.replica.mutations import OUTCOMES, Tally
 from support.replica.strangers import targets
@@ -43,9 +42,7 @@ def table(tallies: dict[str, Tally], seed: int, seconds: float, commit_id: str) 
     frames = next(iter(tallies.values())).frames
     head = (
         f"{kinds} kinds of messages, {frames:,} changed copies of each: no crash, and no state was "
-        f"changed ({seconds:.0f} s on one core, seed {seed}, at commit {commit_id}; "
-        f"`PYTHONPATH=tests python -m support.replica.fuzz --frames {frames} "
-        "--write docs/design/test-results.md`)."
+        f"changed ({seconds:.0f} s on one core, seed {seed}, at commit {commit_id})."
     )
     names = " | ".join(OUTCOMES)
     lines = [head, "", f"| from | kind | {names} |", f"|---|---|{'---|' * len(OUTCOMES)}"]
@@ -59,19 +56,14 @@ def table(tallies: dict[str, Tally], seed: int, seconds: float, commit_id: str) 
 @click.command()
 @click.option("--frames", default=1000, show_default=True, help="Mutated frames of each kind.")
 @click.option("--seed", default=20261122, show_default=True)
-@click.option("--write", type=click.Path(path_type=Path), help="Put the table into this page.")
-def main(frames: int, seed: int, write: Path | None) -> None:
+def main(frames: int, seed: int) -> None:
     """Mutate frames of every kind; stop at the first that does harm."""
     began_s = time.monotonic()
     commit_id = commit()
     tallies = {"a member": Tally(frames), "a stranger": Tally(frames)}
     between_members(tallies["a member"], seed)
     from_strangers(tallies["a stranger"], seed)
-    text = table(tallies, seed, time.monotonic() - began_s, commit_id)
-    if write is None:
-        click.echo(text)
-    else:
-        write.write_text(rewritten(write.read_text(), "fuzz", text))
+    click.echo(table(tallies, seed, time.monotonic() - began_s, commit_id))
 
 
 if __name__ == "__main__":

@@ -6,7 +6,7 @@ outside, for one test only. The engine's source contains nothing about it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from typing import Any, Final
@@ -17,7 +17,6 @@ from dwcp_sim.campaign import attempt
 from dwcp_sim.explore.scenes import ALL, explore
 from dwcp_sim.explore.search import Bound
 from dwcp_sim.faults import Fault
-from dwcp_sim.page import between, rewritten
 from dwcp_sim.scenario import AnswerPlan, Scenario, SitePlan, SmallStore, derive
 from dwcp_sim.world.network import Link, Machine
 
@@ -220,36 +219,3 @@ def _failure_of(setting: SearchSpace, seed: int) -> str:
         return f"Violation: {violation}, exploring {setting.scene}" if violation else ""
     result = attempt(setting.scenario(seed))
     return result if isinstance(result, str) else ""
-
-
-def write_table(page: str, results: Sequence[HuntResult], commit: str, *, add: bool = False) -> str:
-    """Return the page with a new table of results. With `add`, the rows of other bugs stay."""
-    rows = _rows(between(page, "planted")) if add else {}
-    for result in results:
-        caught = "yes" if result.caught else "**no**"
-        rows[result.name] = (
-            f"| {result.name} | {caught} | {result.seeds} | {result.seconds:.1f} "
-            f"| {_cell(result.failure)} |"
-        )
-    cells = [row.split(" | ") for row in rows.values()]
-    caught_count = sum(verdict == "yes" for _, verdict, *_ in cells)
-    total_s = sum(float(seconds) for _, _, _, seconds, *_ in cells)
-    head = (
-        f"{caught_count} of {len(rows)} bugs were caught, in {total_s:.0f} s on one core; the last "
-        f"run was at commit {commit} "
-        "(`dwcp sim planted --write docs/design/test-results.md`).\n\n"
-        "| planted bug | caught | runs | seconds | failure |\n|---|---|---|---|---|\n"
-    )
-    return rewritten(page, "planted", head + "\n".join(rows.values()))
-
-
-def _rows(table: str) -> dict[str, str]:
-    """Read the rows of an existing table, by the bug's name."""
-    lines = [line for line in table.splitlines() if line.startswith("| ")]
-    return {line.split(" | ")[0].removeprefix("| "): line for line in lines[1:]}
-
-
-def _cell(text: str) -> str:
-    """Shorten a text for the table."""
-    text = text.replace("|", "/").replace("\n", " ")
-    return text if len(text) <= 100 else f"{text[:97]}..."
