@@ -108,7 +108,7 @@ def test_a_raised_cluster_starts_and_grows_although_its_operator_knows_only_the_
     with local_cluster(unpacked(RAISED, tmp_path)) as cluster:
         (cluster.root / "epochs.msgpack").unlink()
         cluster.ok("up", "--detach")
-        cluster.ok("replace", "quickstart-0")
+        cluster.ok("admin replace", "quickstart-0")
         cluster.settle()
         assert "quickstart-4" in cluster.names()
         assert cluster.here("get", "colour") == "colour\nblue\n"

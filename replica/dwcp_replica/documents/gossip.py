@@ -180,12 +180,9 @@ class Gossip:
                 self._on_image(link, message)
         return DocumentUpdate("")
 
-    def deliver(
-        self, operation: Operation, *, is_from_log: bool = False, author: Link | None = None
-    ) -> DocumentUpdate:
-        """Apply an operation that arrived outside of an exchange.
+    def deliver(self, operation: Operation, *, author: Link | None = None) -> DocumentUpdate:
+        """Apply an operation from the log. All members get it, so we do not pass it on.
 
-        If it `is_from_log`, all members get it, so we do not pass it on.
         `author` is a client that has the operation already.
         """
         name = document_of(operation)
@@ -196,7 +193,7 @@ class Gossip:
         update = DocumentUpdate(name, received.applied, refused)
         if len(update.applied) > 1:  # the author may lack the operations that this one has released
             author = None
-        self._changed(update, author, pass_on=not is_from_log)
+        self._changed(update, author, pass_on=False)
         return update
 
     def epoch_known(self, epoch: int) -> list[DocumentUpdate]:

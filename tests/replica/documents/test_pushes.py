@@ -19,7 +19,7 @@ def edit_steadily(world: World, notes: Document, duration_ms: int) -> None:
     for _ in range(duration_ms // 200):
         operation = write(notes, "x")
         for member in world.members:
-            member.deliver(operation, is_from_log=True)
+            member.deliver(operation)
             world.pass_ms(50)
 
 
@@ -45,7 +45,7 @@ def test_members_that_get_every_edit_exchange_only_heads() -> None:
 def test_a_repair_ends_although_the_document_keeps_changing() -> None:
     world, notes = connected_world()
     missed = write(document(), "only one member gets this", person=1)
-    world.members[0].deliver(missed, is_from_log=True)
+    world.members[0].deliver(missed)
     edit_steadily(world, notes, ROUND_MS)
     assert all(world.document(member).has(missed) for member in range(4))
     world.heard.clear()
@@ -65,7 +65,10 @@ def test_members_converge_and_fall_silent_after_faults(seed: int) -> None:
         operation = write(authors[person], "x", person)
         # Each author always reaches the member with its number, so no edit is lost altogether.
         for member in {person, *draw.sample(range(4), draw.randrange(4))}:
-            world.members[member].deliver(operation, is_from_log=draw.random() < 0.8)
+            if draw.random() < 0.8:
+                world.members[member].deliver(operation)
+            else:
+                world.submit(member, operation)
         first, second = draw.sample(range(4), 2)
         match draw.choice(["cut", "join", "restart", "drop", "deliver"]):
             case "cut":

@@ -14,8 +14,10 @@ from random import Random
 
 import msgspec
 
-from dwcp.crdt import Document, DocumentStore, Operation
+from dwcp.crdt import Document, DocumentStore, Operation, document_of
+from dwcp.wire.documents.gossip import Push
 from dwcp_replica.documents import Gossip
+from dwcp_replica.documents.gossip import CLIENTS
 from dwcp_runtime.wire.gossip import GossipMessage, decode_frame
 from support.crdt.people import rules
 
@@ -81,8 +83,12 @@ class World:
         return self.members[number].store.document(name)
 
     def submit(self, number: int, operation: Operation) -> None:
-        """A client's operation reaches a member."""
-        assert not self.members[number].deliver(operation).refused
+        """A client pushes an operation to one member, and asks it to pass the operation on."""
+        member = self.members[number]
+        push = Push(document_of(operation), None, (operation,), pass_on=True)
+        member.connect(CLIENTS)
+        assert not member.receive(CLIENTS, push, 0, self.now_ms).refused
+        member.disconnect(CLIENTS)
 
     # links
 

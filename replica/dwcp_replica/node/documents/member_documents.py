@@ -336,7 +336,7 @@ class MemberDocuments:
                 self._metrics.document_refused.labels("quota").inc()
             elif self._fitting(request.document, [operation]):
                 author = self._receipt_waiters.claimant(operation.hash())
-                deliver = partial(self.gossip.deliver, operation, is_from_log=True, author=author)
+                deliver = partial(self.gossip.deliver, operation, author=author)
                 self._merge_as_sync(request.document, deliver)
 
     async def hand_over(self) -> None:
