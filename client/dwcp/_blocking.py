@@ -29,7 +29,7 @@ from typing import Any, ClassVar, Concatenate, Final, Generic, ParamSpec, Self, 
 from weakref import WeakSet
 
 from dwcp import errors, system
-from dwcp.client import DEADLINE_MS
+from dwcp._session.deadlines import DEADLINE_MS
 from dwcp.net.place import CLOSED, ELSEWHERE
 
 THREAD_NAME: Final = "dwcp-client-loop"

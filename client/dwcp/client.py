@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Final, Self
 from dwcp._arguments import check_created, checked
 from dwcp._client.calls import Calls
 from dwcp._client.drivers import Drivers
+from dwcp._session.deadlines import DEADLINE_MS
 from dwcp._session.operation_queue import Limits
 from dwcp.directory import CLIENT_KEY_FILE, ClientFiles, KeySource, read_directory, verified_genesis
 from dwcp.driver import Driver
@@ -43,7 +44,6 @@ from dwcp.wire.watch import Filter
 if TYPE_CHECKING:  # imported on first use: most programs have no documents
     from dwcp.documents.doc import Doc
 
-DEADLINE_MS: Final = 30_000
 DOCUMENTS_FILE: Final = "documents.db"
 
 

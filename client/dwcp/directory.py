@@ -23,7 +23,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from dwcp import errors
+from dwcp.base_errors import BadCluster
 from dwcp.identity import Ed25519Signer, Ed25519Verifier, KeyFileError
 from dwcp.net.tls import ReloadingAuthority, Trust, pinned
 from dwcp.wire.epoch_chain import CertifiedRecord, read_records, successor_fault
@@ -52,7 +52,7 @@ OUTDATED_FILES_ADVICE: Final = (
 class KeySource(Struct, frozen=True):
     """Where a client finds its new key after a rotation.
 
-    `name` identifies the source in error messages. `read` may block, and may raise errors.DWCPError
+    `name` identifies the source in error messages. `read` may block, and may raise DWCPError
     or OSError. `directory` is set if the key and the genesis come from a directory.
     """
 
@@ -120,9 +120,9 @@ def read_directory(directory: Path, key_file: str = CLIENT_KEY_FILE) -> ClientFi
         authority = _authority(directory / AUTHORITY_FILE)
         records = known_records(directory, genesis.record)
     except (FileNotFoundError, NotADirectoryError):
-        raise errors.BadCluster(no_cluster(directory)) from None
+        raise BadCluster(no_cluster(directory)) from None
     except (msgspec.DecodeError, KeyFileError, OSError) as error:
-        raise errors.BadCluster(f"the cluster in {directory} cannot be read: {error}") from None
+        raise BadCluster(f"the cluster in {directory} cannot be read: {error}") from None
     # Don't resolve symlinks. Kubernetes updates a mounted Secret by replacing a symlink, so a
     # resolved path would never show the new key.
     key_path = (directory / key_file).absolute()
@@ -139,7 +139,7 @@ def new_genesis_in(directory: Path, known: EpochRecord) -> SignedGenesis | None:
         if signed.record == known:
             return None
         verified_genesis(signed)
-    except (OSError, msgspec.DecodeError, errors.BadCluster):
+    except (OSError, msgspec.DecodeError, BadCluster):
         return None  # during a recovery, the file is missing for a while
     return signed
 
@@ -158,9 +158,9 @@ def parse_files(files: Mapping[str, bytes]) -> ClientFiles:
         records = read_records(files[EPOCHS_FILE]) if EPOCHS_FILE in files else ()
         return ClientFiles(genesis, key, authority, records)
     except OtherFormatError as error:
-        raise errors.BadCluster(f"the client's Secret: {error}") from None
+        raise BadCluster(f"the client's Secret: {error}") from None
     except (KeyError, ValueError, msgspec.DecodeError, ssl.SSLError):
-        raise errors.BadCluster("the client's Secret is damaged: restore it") from None
+        raise BadCluster("the client's Secret is damaged: restore it") from None
 
 
 def is_export(directory: Path) -> bool:
@@ -239,7 +239,7 @@ def trust_in(directory: Path) -> Trust:
     try:
         authority = _authority(directory / AUTHORITY_FILE)
     except OSError as error:
-        raise errors.BadCluster(f"ca.crt in {directory} cannot be used: {error}") from None
+        raise BadCluster(f"ca.crt in {directory} cannot be used: {error}") from None
     if authority is None:
         return pinned
     return lambda _member: authority
@@ -252,5 +252,5 @@ def verified_genesis(signed: SignedGenesis) -> EpochRecord:
     if problem is None and not is_complete(signed):
         problem = "not every member has signed the genesis yet: wait until the cluster has started"
     if problem is not None:
-        raise errors.BadCluster(problem)
+        raise BadCluster(problem)
     return signed.record

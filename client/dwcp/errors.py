@@ -29,38 +29,39 @@ it. The genesis is the cluster's first signed list of members and clients.
 
 from __future__ import annotations
 
+from dwcp.base_errors import BadCluster, DWCPError, NotExecuted, Refused
 from dwcp.wire.codes import Code
 from dwcp.wire.reasons import Reason, sentence
 
+__all__ = [
+    "BadCluster",
+    "BadReceipt",
+    "BrokenAnswer",
+    "Busy",
+    "ClientClosed",
+    "ClientFailed",
+    "Compacted",
+    "Conflict",
+    "DWCPError",
+    "DocumentDeleted",
+    "HistoryWentBack",
+    "Indeterminate",
+    "LockLost",
+    "NotAcquired",
+    "NotEnoughReplies",
+    "NotExecuted",
+    "Refused",
+    "Stale",
+    "TimedOut",
+    "TooLarge",
+]
 
-class DWCPError(Exception):
-    """The base of all errors of this package. Only `NotExecuted` promises that nothing changed."""
+# Tracebacks and pickled errors name a class by this attribute, so it must be the public module.
+for _shared in (BadCluster, DWCPError, NotExecuted, Refused):
+    _shared.__module__ = __name__
 
     # In every subclass, `args` must match the constructor's arguments. The reason is that `pickle`,
     # `copy` and Celery rebuild an error by passing `args` to the constructor.
-
-
-class NotExecuted(DWCPError):
-    """The operation was not executed and never will be, so it is safe to retry."""
-
-
-class Refused(NotExecuted):
-    """The cluster refused the operation, which changed nothing; `code` is a gRPC status `Code`.
-
-    `message` is the cluster's text. The client may add an `explanation`, which appears in
-    `str(error)`. The wording of both may change, so programs should check `reason` instead.
-    `reason` is a stable identifier, usually a value of `Reason`. It is "" if none was given.
-    """
-
-    def __init__(self, code: int, message: str, explanation: str = "", reason: str = "") -> None:
-        super().__init__(int(code), message, explanation, str(reason))
-        self.code = code
-        self.message = message
-        self.reason = reason
-        self._explanation = explanation
-
-    def __str__(self) -> str:
-        return f"{self.message}: {self._explanation}" if self._explanation else self.message
 
 
 class Compacted(Refused):
@@ -154,10 +155,6 @@ class Stale(DWCPError):
 
 class DocumentDeleted(DWCPError):
     """An open document was deleted, with all its edits. To reuse its name, call `Client.doc`."""
-
-
-class BadCluster(DWCPError):
-    """The genesis, a later version of the configuration, or the client's key is not usable."""
 
 
 class BadReceipt(DWCPError):

@@ -19,7 +19,7 @@ from nacl.signing import SigningKey
 
 from dwcp import system
 from dwcp._arguments import checked
-from dwcp.errors import DWCPError
+from dwcp.base_errors import DWCPError
 from dwcp.wire.signing import PUBLIC_KEY_BYTES, SIGNATURE_BYTES
 
 KEY_FILE_MODE: Final = 0o600

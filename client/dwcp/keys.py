@@ -14,7 +14,7 @@ from typing import Any, Final, TypeVar
 
 from msgspec import Struct, structs
 
-from dwcp.errors import Refused
+from dwcp.base_errors import Refused
 from dwcp.wire.codes import Code
 from dwcp.wire.constants import MAX_TXN_DEPTH
 from dwcp.wire.operations import (

@@ -30,7 +30,7 @@ from dwcp.wire.records import EpochRecord, Member
 SECRET_DELAY_S: Final = 300.0
 """How long the operator and Kubernetes may take to update a mounted Secret."""
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("dwcp.learned_records")
 
 
 def save_new_members(directory: Path | None, chain: RecordChain, before: Sequence[Member]) -> None:

@@ -44,7 +44,8 @@ from dwcp._blocking import (
     returning,
 )
 from dwcp._client.drivers import EVERY
-from dwcp.client import DEADLINE_MS, Client
+from dwcp._session.deadlines import DEADLINE_MS
+from dwcp.client import Client
 from dwcp.crdt import Document, Transaction
 from dwcp.documents.doc import Change, Doc
 from dwcp.lease import Lease

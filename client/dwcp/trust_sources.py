@@ -18,8 +18,8 @@ from typing import Final
 
 import msgspec
 
+from dwcp.base_errors import BadCluster
 from dwcp.directory import GENESIS_FILE, no_cluster, stored_records
-from dwcp.errors import BadCluster
 from dwcp.identity import Ed25519Verifier
 from dwcp.trusted_history import RefutedError, TrustedHistory
 from dwcp.wire.decoders import decoder_of, json_decoder_of

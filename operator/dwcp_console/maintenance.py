@@ -6,21 +6,9 @@ that serves the console. The host is either an etcd API gateway or a separate se
 
 from __future__ import annotations
 
-from typing import Final
-
 from msgspec import Struct
 
-LAST_BACKUP_FILE: Final = "last-backup.json"
-"""A file in the data directory of a local cluster. It contains a `Backup` as JSON."""
-
-
-class Backup(Struct, frozen=True, rename="camel"):
-    """A verified backup. `time` is its completion time, in RFC 3339 format."""
-
-    time: str
-    revision: int | None
-    """The store's revision in the backup. It is None until the backup is tested by restoring it."""
-    size_bytes: int
+from dwcp_runtime.wire.last_backup import Backup
 
 
 class CertificateExpiry(Struct, frozen=True, rename="camel"):

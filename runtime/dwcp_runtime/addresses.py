@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from ipaddress import IPv6Address
+from contextlib import suppress
+from ipaddress import IPv6Address, ip_address
 from typing import Final
 
 _ADDRESS: Final = re.compile(r"(?:\[([^\[\]]+)\]|([^\[\]:]*)):([0-9]{1,5})")
@@ -55,3 +56,18 @@ def source_of(peer: str, own: Callable[[], str]) -> str:
 def is_same_host(peer: str | None, own: str) -> bool:
     """True if the caller at `peer` runs on the same host as the server at `own`."""
     return peer in (own, "127.0.0.1", "::1")
+
+
+def listen_host(host: str) -> str:
+    """The address to bind: loopback for a loopback `host`, otherwise "" (all interfaces)."""
+    # We cannot bind `host` itself. Behind NAT, no local interface has the public address.
+    with suppress(ValueError):
+        if ip_address(host).is_loopback:
+            return host
+    return "127.0.0.1" if host == "localhost" else ""
+
+
+def inside_url(url: str) -> str:
+    """The URL at which this machine reaches one of its own members."""
+    host, port = split_address(url.removeprefix("https://"))
+    return f"https://{join_address(listen_host(host) or '127.0.0.1', port)}"

@@ -34,7 +34,6 @@ _PACKAGES: Final = (
 _ONLY_IN_MEMORY: Final = frozenset({"Outcome", "Refusal"})
 _ELSEWHERE: Final = (
     "dwcp.net.connection:Incoming",
-    "dwcp_console.maintenance:Backup",
     "dwcp_gateway.auth.accounts:Accounts",
     "dwcp_gateway.migrate.follower:Position",
     "dwcp_gateway.migrate.roles:LeaderRecord",
@@ -43,7 +42,6 @@ _ELSEWHERE: Final = (
     "dwcp_operator.kube.moves:_Move",
     "dwcp_operator.local.layout:ClusterFile",
     "dwcp_operator.local.layout:SupervisorFile",
-    "dwcp_operator.plan.history:VerifiedHistory",
     "dwcp_operator.plan.placement:Place",
     "dwcp_replica.consensus.effects:Record",
     "dwcp_replica.diagnostics.evidence:_Exported",

@@ -14,6 +14,9 @@ from typing import Final
 
 from dwcp import errors
 
+DEADLINE_MS: Final = 30_000
+"""How long a call may take, unless the application says otherwise."""
+
 APART_S_MIN: Final = 0.01
 """The minimum time between two checks for expired calls. Each check has to scan all calls."""
 

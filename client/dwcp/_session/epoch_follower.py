@@ -24,7 +24,6 @@ from dwcp.limits import Backoff
 from dwcp.wire.epoch_chain import CertifiedRecord
 from dwcp.wire.records import Member
 
-ASK_S_MAX: Final = 5.0
 AGAIN: Final = Backoff(100, 1000)
 """The delay between two rounds. It grows after each round that brings no new record."""
 

@@ -38,6 +38,7 @@ from typing import Final, Literal, Protocol
 import msgspec
 from msgspec import Struct
 
+from dwcp.base_errors import NotExecuted
 from dwcp.crdt.authors import EpochAuthors
 from dwcp.crdt.coverage import author_of, dot_of, dots_in, session_of, stamp_of
 from dwcp.crdt.document_state import BadEdit, Contested, DocumentState
@@ -48,7 +49,6 @@ from dwcp.crdt.objects import Object, Orders
 from dwcp.crdt.pending_operations import PendingOperations
 from dwcp.crdt.transaction import Transaction
 from dwcp.crdt.values import BadValue, Value
-from dwcp.errors import NotExecuted
 from dwcp.wire.constants import MAX_HEADS
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.documents.frontiers import Frontier, image_digest

@@ -21,6 +21,7 @@ from collections import Counter as Tally
 from collections.abc import Callable, Container, Sequence
 from typing import Any, cast
 
+from dwcp.base_errors import NotExecuted
 from dwcp.crdt.objects import (
     Counter,
     MapObject,
@@ -35,7 +36,6 @@ from dwcp.crdt.objects import (
 from dwcp.crdt.seen_increments import stated_by
 from dwcp.crdt.sequence import ROOT_ELEMENT, ElementSequence
 from dwcp.crdt.values import Value, check_value, plain
-from dwcp.errors import NotExecuted
 from dwcp.wire.documents.operations import (
     ROOT,
     Add,

@@ -11,8 +11,8 @@ from typing import Final
 
 import msgspec
 
+from dwcp.base_errors import NotExecuted
 from dwcp.crdt.document import Document, Received, Rules
-from dwcp.errors import NotExecuted
 from dwcp.wire.documents.operations import Operation, decode_operation_header
 
 DOCUMENTS_MAX: Final = 100_000

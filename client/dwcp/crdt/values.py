@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
-from dwcp.errors import NotExecuted
+from dwcp.base_errors import NotExecuted
 from dwcp.wire.constants import MAX_DEPTH
 
 Value = Any

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import logging
 
-from dwcp.errors import DWCPError, NotExecuted
+from dwcp.base_errors import DWCPError, NotExecuted
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("dwcp")
 
 
 class DocumentFileError(DWCPError):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+ASK_S_MAX = 5.0
+"""The timeout for an HTTP request to a member, before the time for its bytes is added."""
 SLOWEST_LINK_BYTES_PER_S = 25_000
 """The lowest supported rate of a connection. It equals 1 Mbit/s, shared by five connections."""
 TLS_RECORD_BYTES = 16 * 1024

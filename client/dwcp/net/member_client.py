@@ -21,9 +21,8 @@ from urllib.parse import urlencode
 import aiohttp
 import msgspec
 
-from dwcp._session.epoch_follower import ASK_S_MAX
 from dwcp.identity import Ed25519Verifier
-from dwcp.limits.transfer import TLS_RECORD_BYTES, transfer_ms
+from dwcp.limits.transfer import ASK_S_MAX, TLS_RECORD_BYTES, transfer_ms
 from dwcp.net.ask import as_answered
 from dwcp.net.deltas import DELTA_STATUS, SINCE, RecentAnswers, apply_delta, tag_of
 from dwcp.net.dial import explained, wait_for_first_lookup

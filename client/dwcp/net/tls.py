@@ -18,7 +18,7 @@ from dwcp.wire.records import Member
 if TYPE_CHECKING:  # slow to import, and not needed to read and write keys
     import aiohttp
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("dwcp")
 
 FileStamp = tuple[int, int, int]
 """A file's inode, size and modification time."""

@@ -22,7 +22,7 @@ FLUSH_S_MAX: Final = 1.0
 W3C: Final = TraceContextTextMapPropagator()
 """Reads and writes the `traceparent` header."""
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("dwcp")
 
 
 def get_tracer() -> trace.Tracer:

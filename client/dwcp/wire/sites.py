@@ -353,3 +353,13 @@ def founding_record(
         version=version,
         **fields,
     )
+
+
+def own_list(record: EpochRecord, site_key: bytes) -> SiteList | None:
+    """The list of the site that has this public key. None if the record has no such site."""
+    if (sites := sites_of(record)) is None:
+        return None
+    for site in sites.policy.sites:
+        if site.key == site_key:
+            return sites.list_of(site.name)
+    return None

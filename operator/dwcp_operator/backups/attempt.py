@@ -42,7 +42,6 @@ from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.quorum import down_max, liars
 from dwcp.wire.records import EpochRecord, Member
 from dwcp.wire.sites import admin_key_for, sites_of
-from dwcp_console.maintenance import LAST_BACKUP_FILE
 from dwcp_operator.admin.directory import (
     Warn,
     load_admin_key,
@@ -58,12 +57,13 @@ from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.replay import Replay, Verified
 from dwcp_operator.backups.retention import Retention, has_history_alarm
 from dwcp_operator.backups.volumes import Volumes
-from dwcp_operator.resource.sites import inside_url
 from dwcp_replica.store.backup.documents import LOST_DOCUMENTS
+from dwcp_runtime.addresses import inside_url
 from dwcp_runtime.expiry import time_text
 from dwcp_runtime.files import pieces_of, replace_file
 from dwcp_runtime.progress import OnProgress, Progress, ProgressMeter, counted, ignore_progress
 from dwcp_runtime.wire.backup import PART_BYTES_MAX, Permit, ResultMarks, Versions, framed
+from dwcp_runtime.wire.last_backup import LAST_BACKUP_FILE
 
 _USE_VOLUMES: Final = "If the members cannot run, back up their volumes (`backup create --volumes`)"
 OVERHEAD_BYTES_MAX: Final = 2 * PART_BYTES_MAX

@@ -14,9 +14,9 @@ from typing import Final
 
 import msgspec
 
-from dwcp_console.maintenance import LAST_BACKUP_FILE, Backup
 from dwcp_operator.backups.runs import grace_s
 from dwcp_runtime.files import replace_file
+from dwcp_runtime.wire.last_backup import LAST_BACKUP_FILE, Backup
 
 INTERVAL_FILE: Final = "backup-interval"
 """Holds the seconds between two backups. Users with their own scheduler may write it too."""

@@ -37,8 +37,8 @@ from dwcp_operator.backups.chain_tip import load_note, save_note
 from dwcp_operator.backups.continuity import Fingerprint, find_break, remembers
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.replay import Replay
-from dwcp_operator.plan.history import HISTORY_FILE, VerifiedHistory
 from dwcp_runtime.progress import OnProgress
+from dwcp_runtime.wire.verified_history import HISTORY_FILE, VerifiedHistory
 
 _LINEAGE_SUFFIX: Final = ".lineage"
 _OTHER_SERIES: Final = (

@@ -12,10 +12,10 @@ from dwcp.trust_sources import SHARED_VERIFIER
 from dwcp.trusted_history import TrustedHistory
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.signing import ZERO_HASH
+from dwcp.wire.sites import own_list
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.first_revision import shared_revision
 from dwcp_operator.backups.replay import Replay, Verified
-from dwcp_operator.plan.site import own_list
 from dwcp_runtime.files import pieces_of
 from dwcp_runtime.progress import OnProgress, counted, ignore_progress
 

@@ -14,7 +14,7 @@ from dwcp_operator.kube.objects import genesis, secrets
 from dwcp_operator.kube.objects.names import (
     Object,
 )
-from dwcp_operator.plan.history import VerifiedHistory
+from dwcp_runtime.wire.verified_history import VerifiedHistory
 
 
 def records_in(config_map: Object | None) -> list[EpochRecord] | None:

@@ -50,7 +50,6 @@ from dwcp_operator.kube.objects.pod import PodSettings
 from dwcp_operator.kube.pull_secret import PullSecret
 from dwcp_operator.kube.snapshot import KubeSnapshot, is_ours
 from dwcp_operator.kube.writer import TakenError, Writer
-from dwcp_operator.plan.history import VerifiedHistory
 from dwcp_operator.plan.site import recovery_notes
 from dwcp_operator.resource import rules
 from dwcp_operator.resource.backups import BackupSpec
@@ -70,6 +69,7 @@ from dwcp_operator.resource.sites import PolicyOrigin
 from dwcp_operator.status.cluster_status import has_quorum
 from dwcp_operator.status.events import EventReason
 from dwcp_operator.status.readiness import unusable
+from dwcp_runtime.wire.verified_history import VerifiedHistory
 
 _STOPPING: Final = "the members are stopping, so that their volumes can be read"
 _SUMMARIES: Final[dict[Phase, str]] = {

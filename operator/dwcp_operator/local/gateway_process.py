@@ -26,7 +26,7 @@ import msgspec
 from aiohttp import web
 
 from dwcp_console.actions import Action, ActionOffer, ActionPreview
-from dwcp_console.maintenance import LAST_BACKUP_FILE, Backup, CertificateExpiry, Maintenance
+from dwcp_console.maintenance import CertificateExpiry, Maintenance
 from dwcp_console.server import PREFIX, Console
 from dwcp_console.site import GatewayHost
 from dwcp_gateway import process
@@ -36,6 +36,7 @@ from dwcp_runtime.addresses import split_address
 from dwcp_runtime.certificates import TlsFiles
 from dwcp_runtime.directory_watch import DirectoryWatch
 from dwcp_runtime.expiry import time_text, validity_of
+from dwcp_runtime.wire.last_backup import LAST_BACKUP_FILE, Backup
 
 if TYPE_CHECKING:
     from dwcp_operator.local.actions import LocalActions

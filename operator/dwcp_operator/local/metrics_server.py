@@ -37,8 +37,7 @@ from dwcp_operator.monitoring.files import (
     host_files,
 )
 from dwcp_operator.monitoring.scope import HOSTS
-from dwcp_operator.resource.sites import inside_url
-from dwcp_runtime.addresses import split_address
+from dwcp_runtime.addresses import inside_url, split_address
 from dwcp_runtime.files import replace_file
 from dwcp_runtime.http_server import HttpServer, runner_of
 

@@ -46,7 +46,6 @@ from dwcp_operator.local.processes import member_command
 from dwcp_operator.local.site_clients import with_listed_clients
 from dwcp_operator.local.status_file import read_status, write_status
 from dwcp_operator.plan.change import never_joined
-from dwcp_operator.plan.history import HISTORY_FILE
 from dwcp_operator.plan.observation import MemberObserved, Source, Volume
 from dwcp_operator.plan.steps import WaitFor
 from dwcp_operator.platform import (
@@ -69,15 +68,16 @@ from dwcp_operator.resource.pods import (
     tracing_variables,
 )
 from dwcp_operator.resource.secret_ids import NEXT_ADMIN_FILE, SITE, SecretId
-from dwcp_operator.resource.sites import inside_url, slot_ports, slot_urls
+from dwcp_operator.resource.sites import slot_ports, slot_urls
 from dwcp_operator.secret_store import MISSING, Secret
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.events import EventKind, EventReason
 from dwcp_operator.status.situation import Situation
-from dwcp_runtime.addresses import split_address
+from dwcp_runtime.addresses import inside_url, split_address
 from dwcp_runtime.files import PUBLIC, make_directory, replace_file, sync_directory, write_once
 from dwcp_runtime.large_files import remove_tree_gradually
 from dwcp_runtime.wire.backup import BackupDamagedError
+from dwcp_runtime.wire.verified_history import HISTORY_FILE
 
 IDENTITY_FILE: Final = "identity.key"
 WRITTEN_LAST: Final = "member.json"

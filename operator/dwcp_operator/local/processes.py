@@ -27,8 +27,7 @@ import psutil
 from dwcp.system import boot_start
 from dwcp_operator.local.environment import server_environment
 from dwcp_operator.local.layout import ClusterFile, Layout, MemberPorts, SupervisorFile
-from dwcp_operator.resource.sites import listen_host
-from dwcp_runtime.addresses import join_address
+from dwcp_runtime.addresses import join_address, listen_host
 from dwcp_runtime.directory_watch import directory_id
 from dwcp_runtime.files import PUBLIC, replace_file
 

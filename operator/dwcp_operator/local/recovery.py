@@ -59,7 +59,6 @@ from dwcp_operator.local.platform import IDENTITY_FILE
 from dwcp_operator.local.processes import find_supervisor, kill
 from dwcp_operator.local.status_file import read_status
 from dwcp_operator.local.upgrade import is_service
-from dwcp_operator.plan.history import HISTORY_FILE, VerifiedHistory
 from dwcp_operator.plan.settings import restore_problem
 from dwcp_operator.resource.access import rotation_annotation
 from dwcp_operator.resource.cluster import (
@@ -75,6 +74,7 @@ from dwcp_replica.store.backup.loss import Loss
 from dwcp_runtime.files import pieces_of, replacing
 from dwcp_runtime.large_files import PacedWriter
 from dwcp_runtime.progress import OnProgress, ignore_progress
+from dwcp_runtime.wire.verified_history import HISTORY_FILE, VerifiedHistory
 
 CHECK_AGAIN_S: Final = 1.0
 DOUBT_S_MAX: Final = 60.0

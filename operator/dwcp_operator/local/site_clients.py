@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from msgspec.structs import asdict
 
 from dwcp.wire.records import EpochRecord
-from dwcp_operator.plan.site import own_list
+from dwcp.wire.sites import own_list
 from dwcp_operator.resource.access import ClientSpec
 from dwcp_operator.resource.cluster import ClusterSpec
 

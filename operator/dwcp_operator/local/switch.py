@@ -29,7 +29,6 @@ import psutil
 
 from dwcp import system
 from dwcp.wire.records import CLUSTER_ID_BYTES, Origin
-from dwcp_console.maintenance import LAST_BACKUP_FILE
 from dwcp_operator.admin.directory import load_genesis
 from dwcp_operator.local import ports
 from dwcp_operator.local.errors import RefusedChangeError
@@ -42,10 +41,11 @@ from dwcp_operator.local.layout import (
     store_cluster,
     write_manifest,
 )
-from dwcp_operator.plan.history import HISTORY_FILE
 from dwcp_operator.resource.cluster import DWCPCluster
 from dwcp_runtime.files import make_directory, replace_file, sync_directory
 from dwcp_runtime.gitignore import ignore_data_directory
+from dwcp_runtime.wire.last_backup import LAST_BACKUP_FILE
+from dwcp_runtime.wire.verified_history import HISTORY_FILE
 
 _DRAFT: Final = "draft.dwcpbackup"
 _STAGED_PLAN: Final = "plan.staged"

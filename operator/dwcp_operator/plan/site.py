@@ -154,16 +154,6 @@ def own_changes(before: SiteList, wanted: ListContent) -> Iterator[tuple[str, Li
         yield "the members of this site", wanted._replace(clients=before.clients)
 
 
-def own_list(record: EpochRecord, site_key: bytes) -> SiteList | None:
-    """The list of the site that has this public key. None if the record has no such site."""
-    if (sites := sites_of(record)) is None:
-        return None
-    for site in sites.policy.sites:
-        if site.key == site_key:
-            return sites.list_of(site.name)
-    return None
-
-
 def recovery_notes(policy: Policy, record: EpochRecord | None) -> Iterator[str]:
     """Describe a recovery's policy to the user. `record` is the old cluster's newest, if known."""
     names = ", ".join(site.name for site in policy.sites)

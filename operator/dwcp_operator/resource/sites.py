@@ -12,8 +12,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from contextlib import suppress
-from ipaddress import ip_address
 from itertools import combinations
 from typing import Annotated, Final, Literal, Self
 
@@ -64,21 +62,6 @@ def slot_urls(address: str) -> tuple[str, ...]:
     """The client URLs that a site can assign to its replicas."""
     host, _ = split_address(address)
     return tuple(f"https://{join_address(host, port)}" for port in slot_ports(address))
-
-
-def listen_host(host: str) -> str:
-    """The address to bind: loopback for a loopback `host`, otherwise "" (all interfaces)."""
-    # We cannot bind `host` itself. Behind NAT, no local interface has the public address.
-    with suppress(ValueError):
-        if ip_address(host).is_loopback:
-            return host
-    return "127.0.0.1" if host == "localhost" else ""
-
-
-def inside_url(url: str) -> str:
-    """The URL at which this machine reaches one of its own members."""
-    host, port = split_address(url.removeprefix("https://"))
-    return f"https://{join_address(listen_host(host) or '127.0.0.1', port)}"
 
 
 def _address_problem(text: str) -> str | None:

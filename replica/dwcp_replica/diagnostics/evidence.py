@@ -20,8 +20,8 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from dwcp.base_errors import BadCluster
 from dwcp.directory import EPOCHS_FILE, no_cluster, stored_records
-from dwcp.errors import BadCluster
 from dwcp.identity import Ed25519Verifier
 from dwcp.net.http import open_session
 from dwcp.net.member_client import MemberClient, ask_all, clients_of, follow_chain, is_quorum

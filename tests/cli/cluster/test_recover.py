@@ -29,9 +29,9 @@ from dwcp_operator.local.errors import LocalError, RefusedChangeError
 from dwcp_operator.local.layout import Layout, open_layout, read_cluster, read_supervisor
 from dwcp_operator.local.prepare import prepare
 from dwcp_operator.local.processes import find_members, find_supervisor, member_command
-from dwcp_operator.plan.history import HISTORY_FILE, VerifiedHistory
 from dwcp_operator.secret_store import new_key
 from dwcp_replica.node.restore_backup import DONE
+from dwcp_runtime.wire.verified_history import HISTORY_FILE, VerifiedHistory
 from support.cli.local import MANIFEST, Local, local_cluster
 from support.peers.s3 import s3_server
 from support.replica.ports import free_port

@@ -26,7 +26,6 @@ from dwcp.wire.records import (
     genesis_signing_bytes,
 )
 from dwcp.wire.sites import SiteMember, founding_record
-from dwcp_console.maintenance import LAST_BACKUP_FILE
 from dwcp_operator.backups import attempt
 from dwcp_operator.backups.chain_tip import TipFile
 from dwcp_operator.backups.download import NotTakenError, make_permit
@@ -41,6 +40,7 @@ from dwcp_runtime.wire.backup import (
     framed,
     parts_of,
 )
+from dwcp_runtime.wire.last_backup import LAST_BACKUP_FILE
 from support.backups.schedule import STORE_BYTES, Schedule, scheduled, serving_in_thread
 from support.client.members import server_tls, signer
 from support.replica.site_keys import NAMES, list_of, policy_of

@@ -8,13 +8,13 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from dwcp_console.maintenance import LAST_BACKUP_FILE, Backup
 from dwcp_operator.backups.local_deadline import (
     INTERVAL_FILE,
     RUN_S,
     backup_deadline_s,
     note_interval,
 )
+from dwcp_runtime.wire.last_backup import LAST_BACKUP_FILE, Backup
 
 HOUR_S = 3600
 

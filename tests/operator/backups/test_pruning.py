@@ -15,7 +15,7 @@ from dwcp.wire.operations import CompactionRequest, PutRequest
 from dwcp.wire.records import start_hash
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.storage import DAY_S
-from dwcp_operator.plan.history import HISTORY_FILE, VerifiedHistory
+from dwcp_runtime.wire.verified_history import HISTORY_FILE, VerifiedHistory
 from support.backups.schedule import Schedule, scheduled
 
 pytestmark = pytest.mark.thorough

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from dwcp import Client
-from dwcp_operator.plan.history import HISTORY_FILE, VerifiedHistory
+from dwcp_runtime.wire.verified_history import HISTORY_FILE, VerifiedHistory
 from support.backups.history import History, rows, run
 from support.client.documents import typed
 from support.replica.harness import QUICK

@@ -31,7 +31,6 @@ from dwcp_operator.local.layout import (
     store_cluster,
 )
 from dwcp_operator.local.restore import check_backup, is_prepared
-from dwcp_operator.plan.history import HISTORY_FILE, VerifiedHistory
 from dwcp_operator.resource.access import rotation_annotation
 from dwcp_operator.resource.cluster import (
     APPLIED_ANNOTATION,
@@ -40,6 +39,7 @@ from dwcp_operator.resource.cluster import (
 )
 from dwcp_operator.secret_store import new_key
 from dwcp_replica.store.backup.loss import Loss
+from dwcp_runtime.wire.verified_history import HISTORY_FILE, VerifiedHistory
 from support.client.in_process import connected_cluster
 from support.client.members import Members
 from support.replica.ports import free_port

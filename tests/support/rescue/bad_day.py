@@ -28,8 +28,8 @@ from dwcp.wire.quorum import quorum
 from dwcp_cli.common.exit_codes import EXIT_NO_ANSWER
 from dwcp_cli.data.undo import EXIT_KEYS_LEFT
 from dwcp_operator.admin.directory import load_chain
-from dwcp_operator.plan.history import HISTORY_FILE
 from dwcp_replica.diagnostics.links import fetch_reports
+from dwcp_runtime.wire.verified_history import HISTORY_FILE
 from support.rescue.host import (
     KEEP,
     PATIENCE_S,

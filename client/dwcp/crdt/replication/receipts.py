@@ -13,8 +13,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from dwcp.base_errors import NotExecuted
 from dwcp.crdt.coverage import Coverage, dot_of
-from dwcp.errors import NotExecuted
 from dwcp.wire.documents.operations import (
     Operation,
     Receipt,

@@ -38,7 +38,7 @@ from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.records import EpochRecord
 from dwcp_console.documents import OpenDocuments
 from dwcp_console.guard import COOKIE
-from dwcp_console.maintenance import Backup, CertificateExpiry, Maintenance
+from dwcp_console.maintenance import CertificateExpiry, Maintenance
 from dwcp_console.monitor import Monitor
 from dwcp_console.site import method_of
 from dwcp_console.users import UserSession, session_of
@@ -51,6 +51,7 @@ from dwcp_operator.kube.console.actions import KubeActions, observe, refusals
 from dwcp_operator.kube.objects.names import Object
 from dwcp_operator.kube.objects.secrets import AUTHORITY, CLIENT_KEY, GENESIS, data_of
 from dwcp_operator.kube.snapshot import subject_of
+from dwcp_runtime.wire.last_backup import Backup
 
 IDLE_S: Final = 600.0
 """Monitors and backends are closed after they have been idle for this long."""

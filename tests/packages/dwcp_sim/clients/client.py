@@ -7,13 +7,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from random import Random
 
-from dwcp._session.epoch_follower import ASK_S_MAX, RecordRequests
+from dwcp._session.deadlines import DEADLINE_MS
+from dwcp._session.epoch_follower import RecordRequests
 from dwcp._session.operation_queue import Limits
 from dwcp._session.outcomes import Declined, TicketOutcome, Unknown
 from dwcp._session.reads import SEED_BYTES
 from dwcp._session.reply_checker import Lie, ReplicaMessage
 from dwcp._session.session import SessionCore
-from dwcp.client import DEADLINE_MS
+from dwcp.limits.transfer import ASK_S_MAX
 from dwcp.results import Answered
 from dwcp.wire.envelope import Envelope, ReleaseReply, Reply, ReplyHash
 from dwcp.wire.epoch_chain import CertifiedRecord
