@@ -132,12 +132,12 @@ bench-all: bench ## bench, and the other measurements of speed, about half an ho
 	@test -z "$$DWCP_CASES" || PYTHONPATH=tests:benchmarks $(BIN)/python benchmarks/documents.py --traces "$$DWCP_CASES/text_traces" --write
 
 docs: setup-dev ## build the documentation site into build/site; needs Node.js
-	@cd operator/console && npm ci --no-audit --no-fund --silent
+	@cd console/page && npm ci --no-audit --no-fund --silent
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --quiet
 	@echo "open build/site/index.html; for search, run  $(BIN)/mkdocs serve"
 
 console: ## build the web console into the Python package; needs Node.js
-	@cd operator/console && npm ci --no-audit --no-fund --silent && npm run --silent check && npm run --silent build
+	@cd console/page && npm ci --no-audit --no-fund --silent && npm run --silent check && npm run --silent build
 
 picture: setup-dev ## take the README's picture of the console, about five minutes; needs Chromium
 	@PYTHONPATH=tests $(BIN)/python -m support.console.readme_picture

@@ -39,7 +39,7 @@ class Run(NamedTuple):
 
 
 def prepare(folder: Path, rows: int, parts: int) -> None:
-    from dwcp.wire.audit import CHANGES, Request, TrailChange
+    from dwcp_protocol.messages.audit import CHANGES, Request, TrailChange
     from dwcp_replica.store.trail_logs import Share
     from support.audit import ArchivingLedger
     from support.backups.ledger import save

@@ -36,14 +36,14 @@ import pycrdt
 from compare.results import ROOT, TargetResult, save
 
 from dwcp.client import Client
-from dwcp.crdt import Document, Operation, Transaction
-from dwcp.crdt.document import Rules
-from dwcp.crdt.image import encode_image
-from dwcp.identity import Ed25519Signer, Ed25519Verifier
-from dwcp.wire.documents.frontiers import Frontier, image_digest
-from dwcp.wire.documents.names import DocumentCreateRequest
-from dwcp.wire.records import EpochRecord
+from dwcp_protocol.crdt import Document, Operation, Transaction
+from dwcp_protocol.crdt.document import Rules
+from dwcp_protocol.crdt.image import encode_image
+from dwcp_protocol.messages.documents.frontiers import Frontier, image_digest
+from dwcp_protocol.messages.documents.names import DocumentCreateRequest
+from dwcp_protocol.messages.records import EpochRecord
 from dwcp_replica.documents.compaction import IDLE_WORTH_BYTES
+from dwcp_runtime.identity import Ed25519Signer, Ed25519Verifier
 from support.client.documents import Cluster, cluster
 from support.crdt.people import GENESIS, Members, signers
 from support.wait import until

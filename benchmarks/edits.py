@@ -35,7 +35,7 @@ from compare.tables import values
 from websockets.asyncio.client import ClientConnection, connect
 
 from dwcp import Client, Doc
-from dwcp.net.tls import client_context
+from dwcp_runtime.tls.trust import client_context
 from support.cli.internet import Host
 
 MACHINE: Final = {"cpu": 2, "state": "running"}

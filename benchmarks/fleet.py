@@ -40,9 +40,10 @@ import uvloop
 from compare.results import ROOT, commit, python_build
 from prometheus_client.parser import text_string_to_metric_families
 
-from dwcp import Client, system
+from dwcp import Client
 from dwcp.documents.doc import Doc
-from dwcp_runtime import garbage_collection
+from dwcp_runtime import system
+from dwcp_runtime.server import garbage_collection
 from dwcp_sim.page import rewritten
 from support.cli.local import Local, local_cluster
 from support.sandbox.host.delay import delayed_loopback

@@ -29,7 +29,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
 from compare.results import write_pages
 
 from dwcp import Client, errors
-from dwcp.wire.records import ModePolicy, Protocol, Settings
+from dwcp_protocol.messages.records import ModePolicy, Protocol, Settings
 from dwcp_sim.liars.goals import GOALS
 from dwcp_sim.page import rewritten
 from support.replica.harness import Http, Operator, Place, Processes

@@ -35,7 +35,7 @@ from dwcp_operator.cluster import reconciler
 from dwcp_operator.kube.api import SECRET, ApiError, KubeApi
 from dwcp_operator.kube.objects.names import CLIENT_PORT, CLUSTER_LABEL
 from dwcp_operator.kube.process import operator
-from dwcp_runtime.self_signed import temporary_context
+from dwcp_runtime.tls.self_signed import temporary_context
 from support.sandbox import binaries, bring_up, teardown
 from support.sandbox.cluster import Sandbox
 from support.sandbox.host import packages

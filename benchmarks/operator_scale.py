@@ -31,14 +31,6 @@ from kubernetes.aio.client import Configuration
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
 
-from dwcp.identity import Ed25519Signer
-from dwcp.wire.records import (
-    Identity,
-    SignedGenesis,
-    genesis_signing_bytes,
-    is_complete,
-    scope_of,
-)
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.reconciler import CHECK_S, Reconciler
 from dwcp_operator.cluster.request_check import RequestCheck
@@ -51,7 +43,15 @@ from dwcp_operator.kube.platform import KubePlatform, KubeSettings
 from dwcp_operator.kube.process.loops import Loops, Name
 from dwcp_operator.kube.writer import Writer
 from dwcp_operator.plan.observation import RequestResult
-from dwcp_runtime.self_signed import temporary_context
+from dwcp_protocol.messages.records import (
+    Identity,
+    SignedGenesis,
+    genesis_signing_bytes,
+    is_complete,
+    scope_of,
+)
+from dwcp_runtime.identity import Ed25519Signer
+from dwcp_runtime.tls.self_signed import temporary_context
 from support.kube.apiserver import ApiServer, now
 
 API_PORT = 7419

@@ -27,7 +27,7 @@ from typing import Any
 from dwcp_operator.cluster.changes import SetMode
 from dwcp_operator.local.changes import make
 from dwcp_operator.local.layout import Layout
-from dwcp_runtime.event_loop import EventLoop
+from dwcp_runtime.server.event_loop import EventLoop
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
 

@@ -33,11 +33,8 @@ import msgspec
 import psutil
 
 from dwcp import Client, DWCPError
-from dwcp.net.http import http_session
-from dwcp.net.member_client import MemberError
-from dwcp.net.tls import pinned
-from dwcp_operator.admin.directory import admin_key_of, load_genesis
-from dwcp_operator.admin.epochs import newest_chain
+from dwcp_maintenance.admin.directory import admin_key_of, load_genesis
+from dwcp_maintenance.admin.epochs import newest_chain
 from dwcp_operator.cluster.probe import Probe, post_to_all
 from dwcp_operator.local import control, ports
 from dwcp_operator.local.gateway import request_port
@@ -45,7 +42,10 @@ from dwcp_operator.local.layout import Layout, open_layout
 from dwcp_operator.local.prepare import prepare
 from dwcp_operator.local.processes import find_members
 from dwcp_operator.resource.manifest import load_manifest
-from dwcp_runtime.event_loop import EventLoop
+from dwcp_runtime.net.http import http_session
+from dwcp_runtime.net.member_client import MemberError
+from dwcp_runtime.server.event_loop import EventLoop
+from dwcp_runtime.tls.trust import pinned
 from dwcp_sim.command import commit
 from support.mode_order import mode_order
 

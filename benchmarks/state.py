@@ -14,8 +14,8 @@ import tempfile
 import time
 from pathlib import Path
 
-from dwcp.wire.operations import PutRequest, PutResponse
-from dwcp.wire.records import Settings
+from dwcp_protocol.messages.operations import PutRequest, PutResponse
+from dwcp_protocol.messages.records import Settings
 from dwcp_replica.durable.lmdb_records import LmdbRecords
 from dwcp_replica.store.kv.keystore import KeyStore
 

@@ -23,14 +23,14 @@ from typing import Any
 
 import msgspec
 
-from dwcp_runtime.event_loop import EventLoop
+from dwcp_runtime.server.event_loop import EventLoop
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
 
 from compare.modes_page import ROUND_TRIPS_MS
 from compare.results import TargetResult, save
 
-from dwcp.wire.records import Protocol, Settings
+from dwcp_protocol.messages.records import Protocol, Settings
 from support.replica.harness import Http, Operator, Processes, proxied
 
 COMMAND = [sys.executable, "-c", "from dwcp_cli import main; main()"]

@@ -12,7 +12,7 @@ from mkdocs.utils import get_relative_url
 
 LINK = re.compile(r"\[([^\]]*)\]\(([^)\s]+)\)")
 DOCS = Path(__file__).resolve().parent
-CONSOLE = DOCS.parent / "operator/console"
+CONSOLE = DOCS.parent / "console/page"
 MERMAID = CONSOLE / "node_modules" / "@mermaid-js" / "tiny"
 FRONT_PAGE = "introduction.md"
 TUTORIALS = ("local", "kubernetes", "sites", "fleet", "tour")

@@ -19,8 +19,8 @@ import pytest
 import xdist
 from hypothesis import HealthCheck, settings
 
-from dwcp import system
-from dwcp_runtime.garbage_collection import collect_rarely
+from dwcp_runtime import system
+from dwcp_runtime.server.garbage_collection import collect_rarely
 from support.factor import FACTOR, scaled
 from support.faults import AccusationHandler, FaultHandler, accusations_in, faults_in
 from support.jobs import JOBS, jobs_of

@@ -15,6 +15,6 @@ for lock in tools/requirements*.txt; do
     echo "$lock"
     "$venv/bin/pip-audit" --strict --disable-pip --require-hashes -r "$lock" || status=1
 done
-echo operator/console/package-lock.json
-npm audit --package-lock-only --prefix operator/console || status=1
+echo console/page/package-lock.json
+npm audit --package-lock-only --prefix console/page || status=1
 exit "$status"

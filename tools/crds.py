@@ -16,14 +16,14 @@ from typing import Any, Final
 import yaml
 from pydantic import BaseModel
 
-from dwcp.wire.constants import SITE_CLIENTS_MAX
-from dwcp.wire.quorum import SIZES, size_problem
 from dwcp_operator.resource import access, backup_store, backups, rules, sites, store
 from dwcp_operator.resource import cluster as resources
 from dwcp_operator.resource.applicability import FIELDS, NEEDS_LOAD_BALANCER, NOT_IN_TESTS, SHARED
 from dwcp_operator.resource.backups import DWCPBackup
 from dwcp_operator.resource.cluster import DWCPCluster
-from dwcp_runtime.wire.volume import MIB, QUOTA_BYTES_MAX, VOLUME_BYTES_MIN, VOLUME_PER_QUOTA
+from dwcp_protocol.cluster.volume import MIB, QUOTA_BYTES_MAX, VOLUME_BYTES_MIN, VOLUME_PER_QUOTA
+from dwcp_protocol.messages.constants import SITE_CLIENTS_MAX
+from dwcp_protocol.messages.quorum import SIZES, size_problem
 
 Schema = dict[str, Any]
 

@@ -8,10 +8,21 @@ from typing import Final, NamedTuple
 
 from dwcp._session import operation_queue
 from dwcp._watches import broadcast, watch_core
-from dwcp.crdt.replication import receipts
-from dwcp.limits import Limit, channel, transfer
-from dwcp.limits.names import MeasuredLimit
-from dwcp.wire.constants import (
+from dwcp_console import documents as console_documents
+from dwcp_gateway import backend, json_mapping, watch_quota
+from dwcp_gateway.auth import rights, tokens
+from dwcp_gateway.grpc import http2, http2_headers
+from dwcp_gateway.limits import GatewayLimits
+from dwcp_gateway.services import messages, ranges
+from dwcp_operator.kube import platform
+from dwcp_operator.kube.console import site
+from dwcp_operator.resource.access import PREFIXES_BYTES_MAX
+from dwcp_operator.resource.store import NEARLY_FULL_PERCENT, USED_UP_PERCENT
+from dwcp_protocol.cluster import volume
+from dwcp_protocol.crdt.replication import receipts
+from dwcp_protocol.limits import Limit, channel, transfer
+from dwcp_protocol.limits.names import MeasuredLimit
+from dwcp_protocol.messages.constants import (
     ACCOUNTS_BYTES_MAX,
     ARCHIVES_MAX,
     AUTHOR_SESSIONS_MAX,
@@ -28,17 +39,7 @@ from dwcp.wire.constants import (
     OPERATION_STEPS_MAX,
     QUOTA_BYTES_PER_DOCUMENT,
 )
-from dwcp.wire.documents import gossip
-from dwcp_console import documents as console_documents
-from dwcp_gateway import backend, json_mapping, watch_quota
-from dwcp_gateway.auth import rights, tokens
-from dwcp_gateway.grpc import http2, http2_headers
-from dwcp_gateway.limits import GatewayLimits
-from dwcp_gateway.services import messages, ranges
-from dwcp_operator.kube import platform
-from dwcp_operator.kube.console import site
-from dwcp_operator.resource.access import PREFIXES_BYTES_MAX
-from dwcp_operator.resource.store import NEARLY_FULL_PERCENT, USED_UP_PERCENT
+from dwcp_protocol.messages.documents import gossip
 from dwcp_replica.api import connection_limit
 from dwcp_replica.consensus.log import request_pool, shares
 from dwcp_replica.documents import quotas
@@ -46,8 +47,7 @@ from dwcp_replica.limits import NodeLimits
 from dwcp_replica.node.clients import pending_pulls, read_queue
 from dwcp_replica.store import admission_rules, sessions
 from dwcp_replica.store.limits import StoreLimits
-from dwcp_runtime import listener, refusals
-from dwcp_runtime.wire import volume
+from dwcp_runtime.server import listener, refusals
 
 
 class Shown(Enum):

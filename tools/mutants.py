@@ -41,18 +41,19 @@ from coverage import Coverage, CoverageData
 
 ROOT: Final = Path(__file__).resolve().parents[1]
 CODE: Final = (
-    "operator/dwcp_operator/audit/*.py",
-    "operator/dwcp_operator/backups/**/*.py",
+    "maintenance/dwcp_maintenance/audit/*.py",
+    "maintenance/dwcp_maintenance/backups/**/*.py",
     "operator/dwcp_operator/kube/backup_*.py",
     "operator/dwcp_operator/kube/moves.py",
     "operator/dwcp_operator/kube/*recovery*.py",
     "operator/dwcp_operator/kube/restore.py",
     "operator/dwcp_operator/kube/succession.py",
     "operator/dwcp_operator/local/*recovery.py",
-    "operator/dwcp_operator/local/restore.py",
+    "operator/dwcp_operator/local/backup_*.py",
+    "operator/dwcp_operator/local/*restore*.py",
     "operator/dwcp_operator/local/switch.py",
     "operator/dwcp_operator/plan/*.py",
-    "operator/dwcp_operator/undo/*.py",
+    "maintenance/dwcp_maintenance/undo/*.py",
     "replica/dwcp_replica/consensus/*/suspicion.py",
     "replica/dwcp_replica/node/clients/disputes.py",
 )
@@ -61,15 +62,26 @@ TESTS: Final = (
     "tests/cli/cluster/test_backup.py",
     "tests/cli/data/test_load.py",
     "tests/cli/data/test_undo.py",
+    "tests/maintenance",
     "tests/operator",
     "tests/replica/consensus/pbft/test_giving_up.py",
     "tests/replica/consensus/rules/test_suspicion.py",
     "tests/replica/consensus/state",
     "tests/replica/node/clients/test_disputes.py",
-    "tests/runtime/test_large_files.py",
+    "tests/runtime/files/test_large_files.py",
 )
 IN_CI: Final = "not (slow or kube or lint)"
-PACKAGE_FOLDERS: Final = ("cli", "client", "gateway", "operator", "replica", "runtime")
+PACKAGE_FOLDERS: Final = (
+    "protocol",
+    "runtime",
+    "client",
+    "replica",
+    "gateway",
+    "console",
+    "maintenance",
+    "operator",
+    "cli",
+)
 SLOW_IMPORTS: Final = (
     "aiohttp.web",
     "cryptography.x509",

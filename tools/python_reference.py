@@ -14,7 +14,6 @@ from typing import Any, Final
 
 import dwcp
 from dwcp import crdt, machine
-from dwcp.crdt.conflicts import Candidate
 from dwcp.wire import operations
 
 TOPICS: Final = {
@@ -63,8 +62,6 @@ _INTRODUCTIONS: Final = {
 
 def _named(name: str) -> Any:
     home, _, last = name.rpartition(".")
-    if last == "Candidate":
-        return Candidate
     homes = {"": dwcp if name in dir(dwcp) else dwcp.Client, "crdt": crdt, "wire": operations}
     return getattr((homes | {"machine": machine})[home], last)
 
@@ -74,7 +71,9 @@ CLASSES: Final[tuple[type, ...]] = tuple(
     listed
     for listed in _LISTED
     if isinstance(listed, type)
-    and not listed.__module__.startswith(("dwcp.wire", "dwcp.crdt.conflicts", "dwcp.machine"))
+    and not listed.__module__.startswith(
+        ("dwcp_protocol.messages", "dwcp_protocol.crdt.conflicts", "dwcp_protocol.machine")
+    )
 )
 """The classes that are written for applications, with complete docstrings."""
 FUNCTIONS: Final = (dwcp.prefix_end, dwcp.verify_receipt)

@@ -13,9 +13,6 @@ from prometheus_client import CollectorRegistry, ProcessCollector
 from prometheus_client.metrics import MetricWrapperBase
 
 from dwcp import errors
-from dwcp.wire.codes import Code
-from dwcp.wire.operations import Failure
-from dwcp.wire.reasons import SENTENCES
 from dwcp_cli.data.keys import EXIT_HELP
 from dwcp_cli.examples import walk
 from dwcp_cli.group import LazyGroup, dwcp
@@ -23,6 +20,9 @@ from dwcp_cli.plugin.group import plugin
 from dwcp_gateway.metrics import GatewayMetrics
 from dwcp_gateway.services.methods import METHODS
 from dwcp_operator.cluster.metrics import OperatorMetrics
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.operations import Failure
+from dwcp_protocol.messages.reasons import SENTENCES
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.store import failures
 from tools import limits_page

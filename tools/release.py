@@ -73,7 +73,7 @@ def _dependencies() -> Iterator[tuple[str, str, str]]:
     locked = (ROOT / "tools/requirements.txt").read_text()
     for name, version in re.findall(r"^([\w.-]+)(?:\[.*\])?==(\S+)", locked, re.MULTILINE):
         yield "pypi", name, version
-    packages = json.loads((ROOT / "operator/console" / "package-lock.json").read_text())["packages"]
+    packages = json.loads((ROOT / "console/page" / "package-lock.json").read_text())["packages"]
     for path, package in packages.items():
         if path and not package.get("dev"):
             yield "npm", path.rpartition("node_modules/")[2], package["version"]

@@ -9,8 +9,8 @@ import json
 import sys
 from typing import Any
 
-from dwcp.wire.quorum import SIZES
 from dwcp_operator.resource import rules
+from dwcp_protocol.messages.quorum import SIZES
 from tools import crds
 
 Schema = dict[str, Any]

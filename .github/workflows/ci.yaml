@@ -176,7 +176,7 @@ jobs:
         with:
           python-version: "3.13"
       - run: pip install . pytest
-      - run: pytest --noconftest -c tests/client/standalone.ini tests/client/test_system.py
+      - run: pytest --noconftest -c tests/client/standalone.ini tests/runtime/test_system.py
 
   kind:
     # This runner comes with Docker, kind, kubectl and Helm.

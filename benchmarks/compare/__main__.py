@@ -26,7 +26,7 @@ from compare.page import COMET, DATACENTER, ETCD, GATEWAY, INTERNET
 from compare.rates import Rates
 from compare.systems import Comet, Dwcp, Etcd, System
 from compare.values import FULL_HISTORY, LARGER_VALUES, SMALL_QUOTA
-from dwcp.wire.records import DEFAULTS, Settings
+from dwcp_protocol.messages.records import DEFAULTS, Settings
 
 CASES: Final = LOADS | LISTS | DELETES | LARGER_VALUES | FULL_HISTORY
 GROUPS: Final = {

@@ -23,9 +23,9 @@ from typing import Any
 import grpc
 
 from dwcp.client import Client
+from dwcp_cli.diagnostics.workload import Latencies
 from dwcp_gateway.proto import rpc_pb2 as pb
-from dwcp_runtime.event_loop import EventLoop
-from dwcp_runtime.workload import Latencies
+from dwcp_runtime.server.event_loop import EventLoop
 
 PATIENCE_S = 60
 VALUE = bytes(256)

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from statistics import mean
 from typing import Final
 
-from dwcp.wire.quorum import quorum
+from dwcp_protocol.messages.quorum import quorum
 from dwcp_replica.consensus.modes.predict import kth, predict
 
 ROUND_TRIPS_MS: Final = {

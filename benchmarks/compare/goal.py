@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from compare import loads
 from compare.systems import Dwcp
-from dwcp.wire.records import Trust
+from dwcp_protocol.messages.records import Trust
 
 MEMBERS: Final[dict[Trust, int]] = {"Crash": 3, "Byzantine": 4}
 CALLERS: Final = 512

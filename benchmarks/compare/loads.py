@@ -19,7 +19,7 @@ from typing import Any, Final
 import aiohttp
 
 from compare.systems import System
-from dwcp_runtime.workload import Latencies
+from dwcp_cli.diagnostics.workload import Latencies
 from support.peers.build import ensure
 
 VALUE_BYTES: Final = 256

@@ -16,9 +16,9 @@ from typing import Final, Literal
 
 import msgspec
 
-from dwcp.net.tls import client_context
-from dwcp.wire.records import DEFAULTS, Settings, Trust
-from dwcp_runtime.certificates import TlsFiles
+from dwcp_protocol.messages.records import DEFAULTS, Settings, Trust
+from dwcp_runtime.tls.certificates import TlsFiles
+from dwcp_runtime.tls.trust import client_context
 from support.peers.build import ensure
 from support.replica.authority import Authority
 from support.replica.harness import Http, Operator, Processes

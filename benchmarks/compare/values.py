@@ -20,8 +20,8 @@ import grpc
 from compare.everyday import MANY, send
 from compare.large import Case, Cost, Store
 from compare.page import ETCD
-from dwcp.wire.records import Settings
 from dwcp_gateway.proto import rpc_pb2 as pb
+from dwcp_protocol.messages.records import Settings
 
 SMALL_QUOTA: Final = Settings(quota_bytes=32 * 1024**2)
 """The history of such a store is full within seconds."""

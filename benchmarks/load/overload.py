@@ -37,14 +37,14 @@ from steady_leader import start
 
 from dwcp import Client, errors
 from dwcp._session.operation_queue import OVERLOADED
-from dwcp.driver import driver_of
-from dwcp.wire.operations import RangeResponse, TxnResponse
+from dwcp.driver.driver import driver_of
 from dwcp_gateway.grpc.framing import framed
 from dwcp_gateway.grpc.http2_headers import header_block
 from dwcp_gateway.migrate.channel import GrpcChannel, _head
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services import messages
-from dwcp_runtime.event_loop import EventLoop
+from dwcp_protocol.messages.operations import RangeResponse, TxnResponse
+from dwcp_runtime.server.event_loop import EventLoop
 from support.cli.local import Local, local_cluster
 from support.cli.pauses import moments
 from support.replica.ports import free_port

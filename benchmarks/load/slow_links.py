@@ -15,8 +15,8 @@ import sys
 import tempfile
 from pathlib import Path
 
-from dwcp.wire.records import Protocol
-from dwcp_runtime.event_loop import EventLoop
+from dwcp_protocol.messages.records import Protocol
+from dwcp_runtime.server.event_loop import EventLoop
 from support.replica.slow_links import measure
 
 

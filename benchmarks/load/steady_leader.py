@@ -22,7 +22,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests"))
 
 from dwcp import Client
-from dwcp_runtime.event_loop import EventLoop
+from dwcp_runtime.server.event_loop import EventLoop
 from support.cli.full_load import FullLoad, busy_processors
 from support.cli.local import QUICKSTART, Local, local_cluster
 from support.cli.pauses import moments

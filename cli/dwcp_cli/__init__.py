@@ -13,7 +13,7 @@ import logging
 import sys
 from pathlib import Path
 
-from dwcp.extras import SERVER_EXTRA_MISSING, has_server_extra
+from dwcp_cli.extras import SERVER_EXTRA_MISSING, has_server_extra
 
 DWCP = (sys.executable, "-P", "-m", "dwcp_cli")
 """The command line that runs `dwcp` in a child process."""

@@ -14,10 +14,11 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:  # `as` tells type checkers that a name is public
     from dwcp._session.operation_queue import Limits as Limits
+    from dwcp.api.lease import Lease as Lease
+    from dwcp.api.watch import Watch as Watch
     from dwcp.client import Client as Client
     from dwcp.documents.doc import Change as Change
     from dwcp.documents.doc import Doc as Doc
-    from dwcp.documents.errors import DocumentFileError as DocumentFileError
     from dwcp.documents.unsent import UnsentEdit as UnsentEdit
     from dwcp.errors import BadCluster as BadCluster
     from dwcp.errors import BadReceipt as BadReceipt
@@ -39,85 +40,84 @@ if TYPE_CHECKING:  # `as` tells type checkers that a name is public
     from dwcp.errors import Stale as Stale
     from dwcp.errors import TimedOut as TimedOut
     from dwcp.errors import TooLarge as TooLarge
-    from dwcp.identity import Ed25519Signer as Ed25519Signer
-    from dwcp.identity import KeyFileError as KeyFileError
-    from dwcp.keys import prefix_end as prefix_end
-    from dwcp.lease import Lease as Lease
-    from dwcp.receipts import VerifiedReceipt as VerifiedReceipt
-    from dwcp.receipts import verify_receipt as verify_receipt
+    from dwcp.kv.results import DeleteResult as DeleteResult
+    from dwcp.kv.results import DocumentList as DocumentList
+    from dwcp.kv.results import ExecuteResult as ExecuteResult
+    from dwcp.kv.results import Header as Header
+    from dwcp.kv.results import LeaseResult as LeaseResult
+    from dwcp.kv.results import LeasesResult as LeasesResult
+    from dwcp.kv.results import LeaseTimeToLiveResult as LeaseTimeToLiveResult
+    from dwcp.kv.results import PutResult as PutResult
+    from dwcp.kv.results import RangeResult as RangeResult
+    from dwcp.kv.results import StatusResult as StatusResult
+    from dwcp.kv.results import TxnResult as TxnResult
+    from dwcp.kv.results import WatchResponse as WatchResponse
+    from dwcp.kv.scan import Scan as Scan
+    from dwcp.kv.txn import Condition as Condition
+    from dwcp.kv.txn import Delete as Delete
+    from dwcp.kv.txn import Get as Get
+    from dwcp.kv.txn import Key as Key
+    from dwcp.kv.txn import Op as Op
+    from dwcp.kv.txn import Put as Put
+    from dwcp.kv.txn import Txn as Txn
+    from dwcp.proofs.receipts import VerifiedReceipt as VerifiedReceipt
+    from dwcp.proofs.receipts import verify_receipt as verify_receipt
     from dwcp.recipes.lock import Election as Election
     from dwcp.recipes.lock import Lock as Lock
     from dwcp.recipes.mirror import Mirror as Mirror
     from dwcp.recipes.mirror import Snapshot as Snapshot
-    from dwcp.results import DeleteResult as DeleteResult
-    from dwcp.results import DocumentList as DocumentList
-    from dwcp.results import ExecuteResult as ExecuteResult
-    from dwcp.results import Header as Header
-    from dwcp.results import LeaseResult as LeaseResult
-    from dwcp.results import LeasesResult as LeasesResult
-    from dwcp.results import LeaseTimeToLiveResult as LeaseTimeToLiveResult
-    from dwcp.results import PutResult as PutResult
-    from dwcp.results import RangeResult as RangeResult
-    from dwcp.results import StatusResult as StatusResult
-    from dwcp.results import TxnResult as TxnResult
-    from dwcp.results import WatchResponse as WatchResponse
-    from dwcp.scan import Scan as Scan
     from dwcp.sync import SyncClient as SyncClient
-    from dwcp.txn import Condition as Condition
-    from dwcp.txn import Delete as Delete
-    from dwcp.txn import Get as Get
-    from dwcp.txn import Key as Key
-    from dwcp.txn import Op as Op
-    from dwcp.txn import Put as Put
-    from dwcp.txn import Txn as Txn
-    from dwcp.watch import Watch as Watch
-    from dwcp.wire.codes import Code as Code
-    from dwcp.wire.documents.strategies import DocumentSettings as DocumentSettings
-    from dwcp.wire.documents.strategies import StrategyRule as StrategyRule
-    from dwcp.wire.operations import Compare as Compare
-    from dwcp.wire.operations import DeleteRangeRequest as DeleteRangeRequest
-    from dwcp.wire.operations import Failure as Failure
-    from dwcp.wire.operations import KeyValue as KeyValue
-    from dwcp.wire.operations import PutRequest as PutRequest
-    from dwcp.wire.operations import RangeRequest as RangeRequest
-    from dwcp.wire.operations import TxnRequest as TxnRequest
-    from dwcp.wire.reasons import Reason as Reason
-    from dwcp.wire.records import EpochRecord as EpochRecord
-    from dwcp.wire.records import SignedGenesis as SignedGenesis
-    from dwcp.wire.rights import ClientRights as ClientRights
-    from dwcp.wire.watch import WatchEvent as WatchEvent
+    from dwcp_protocol.keys import prefix_end as prefix_end
+    from dwcp_protocol.messages.codes import Code as Code
+    from dwcp_protocol.messages.documents.strategies import DocumentSettings as DocumentSettings
+    from dwcp_protocol.messages.documents.strategies import StrategyRule as StrategyRule
+    from dwcp_protocol.messages.operations import Compare as Compare
+    from dwcp_protocol.messages.operations import DeleteRangeRequest as DeleteRangeRequest
+    from dwcp_protocol.messages.operations import Failure as Failure
+    from dwcp_protocol.messages.operations import KeyValue as KeyValue
+    from dwcp_protocol.messages.operations import PutRequest as PutRequest
+    from dwcp_protocol.messages.operations import RangeRequest as RangeRequest
+    from dwcp_protocol.messages.operations import TxnRequest as TxnRequest
+    from dwcp_protocol.messages.reasons import Reason as Reason
+    from dwcp_protocol.messages.records import EpochRecord as EpochRecord
+    from dwcp_protocol.messages.records import SignedGenesis as SignedGenesis
+    from dwcp_protocol.messages.rights import ClientRights as ClientRights
+    from dwcp_protocol.messages.watch import WatchEvent as WatchEvent
+    from dwcp_runtime.documents.errors import DocumentFileError as DocumentFileError
+    from dwcp_runtime.identity import Ed25519Signer as Ed25519Signer
+    from dwcp_runtime.identity import KeyFileError as KeyFileError
 
 _NAMES = {
     "dwcp._session.operation_queue": "Limits",
     "dwcp.client": "Client",
     "dwcp.documents.doc": "Change Doc",
     "dwcp.documents.unsent": "UnsentEdit",
-    "dwcp.documents.errors": "DocumentFileError",
+    "dwcp_runtime.documents.errors": "DocumentFileError",
     "dwcp.errors": "BadCluster BadReceipt BrokenAnswer Busy ClientClosed ClientFailed "
     "Compacted Conflict DocumentDeleted DWCPError HistoryWentBack Indeterminate LockLost "
     "NotAcquired NotEnoughReplies NotExecuted Refused Stale TimedOut "
     "TooLarge",
-    "dwcp.identity": "Ed25519Signer KeyFileError",
-    "dwcp.keys": "prefix_end",
-    "dwcp.lease": "Lease",
-    "dwcp.receipts": "VerifiedReceipt verify_receipt",
+    "dwcp_runtime.identity": "Ed25519Signer KeyFileError",
+    "dwcp_protocol.keys": "prefix_end",
+    "dwcp.api.lease": "Lease",
+    "dwcp.proofs.receipts": "VerifiedReceipt verify_receipt",
     "dwcp.recipes.lock": "Election Lock",
     "dwcp.recipes.mirror": "Mirror Snapshot",
-    "dwcp.results": "DeleteResult DocumentList ExecuteResult Header LeaseResult "
+    "dwcp.kv.results": "DeleteResult DocumentList ExecuteResult Header LeaseResult "
     "LeasesResult LeaseTimeToLiveResult PutResult RangeResult "
     "StatusResult TxnResult WatchResponse",
-    "dwcp.scan": "Scan",
+    "dwcp.kv.scan": "Scan",
     "dwcp.sync": "SyncClient",
-    "dwcp.txn": "Condition Delete Get Key Op Put Txn",
-    "dwcp.watch": "Watch",
-    "dwcp.wire.codes": "Code",
-    "dwcp.wire.reasons": "Reason",
-    "dwcp.wire.documents.strategies": "DocumentSettings StrategyRule",
-    "dwcp.wire.rights": "ClientRights",
-    "dwcp.wire.operations": "Compare DeleteRangeRequest Failure KeyValue PutRequest "
+    "dwcp.kv.txn": "Condition Delete Get Key Op Put Txn",
+    "dwcp.api.watch": "Watch",
+    "dwcp_protocol.messages.codes": "Code",
+    "dwcp_protocol.messages.reasons": "Reason",
+    "dwcp_protocol.messages.documents.strategies": "DocumentSettings StrategyRule",
+    "dwcp_protocol.messages.rights": "ClientRights",
+    "dwcp_protocol.messages.operations": "Compare DeleteRangeRequest Failure KeyValue PutRequest "
     "RangeRequest TxnRequest",
-    "dwcp.wire.records": "EpochRecord SignedGenesis",
-    "dwcp.wire.watch": "WatchEvent",
+    "dwcp_protocol.messages.records": "EpochRecord SignedGenesis",
+    "dwcp_protocol.messages.watch": "WatchEvent",
 }
 _MODULE_OF = {name: module for module, names in _NAMES.items() for name in names.split()}
 

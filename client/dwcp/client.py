@@ -4,7 +4,7 @@ Up to f of the cluster's members may lie, so the client accepts an answer only i
 signed it. The client learns the members' public keys from the cluster's epoch records.
 
 This module has the methods for creating a client, and for watches, locks, mirrors and documents.
-Simple methods such as `get` and `put` are inherited from _client/calls.py. All methods use a
+Simple methods such as `get` and `put` are inherited from api/calls.py. All methods use a
 `Driver`, which manages the connections.
 """
 
@@ -16,30 +16,36 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Self
 
-from dwcp._arguments import check_created, checked
-from dwcp._client.calls import Calls
-from dwcp._client.drivers import Drivers
 from dwcp._session.deadlines import DEADLINE_MS
 from dwcp._session.operation_queue import Limits
-from dwcp.directory import CLIENT_KEY_FILE, ClientFiles, KeySource, read_directory, verified_genesis
-from dwcp.driver import Driver
-from dwcp.identity import Ed25519Signer
-from dwcp.keys import as_bytes, key_range
+from dwcp.api.calls import Calls
+from dwcp.api.drivers import Drivers
+from dwcp.api.watch import Watch
+from dwcp.driver.driver import Driver
+from dwcp.kv.results import DocumentList
+from dwcp.kv.txn import Condition
 from dwcp.recipes.lock import TTL_S, Election, Lock
 from dwcp.recipes.mirror import MAX_AGE_MS, Mirror
 from dwcp.recipes.update import ATTEMPTS, Changes, Modify, update
-from dwcp.results import DocumentList
-from dwcp.txn import Condition
-from dwcp.watch import Watch
-from dwcp.wire.documents.names import DocumentListRequest, DocumentNames
-from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain
-from dwcp.wire.records import EpochRecord, SignedGenesis
-from dwcp.wire.rights import (
+from dwcp_protocol.arguments import check_created, checked
+from dwcp_protocol.keys import as_bytes, key_range
+from dwcp_protocol.messages.documents.names import DocumentListRequest, DocumentNames
+from dwcp_protocol.messages.epoch_chain import CertifiedRecord, RecordChain
+from dwcp_protocol.messages.records import EpochRecord, SignedGenesis
+from dwcp_protocol.messages.rights import (
     NO_RIGHTS,
     ClientRights,
 )
-from dwcp.wire.sites import rights_in
-from dwcp.wire.watch import Filter
+from dwcp_protocol.messages.sites import rights_in
+from dwcp_protocol.messages.watch import Filter
+from dwcp_runtime.files.client_directory import (
+    CLIENT_KEY_FILE,
+    ClientFiles,
+    KeySource,
+    read_directory,
+    verified_genesis,
+)
+from dwcp_runtime.identity import Ed25519Signer
 
 if TYPE_CHECKING:  # imported on first use: most programs have no documents
     from dwcp.documents.doc import Doc

@@ -29,9 +29,9 @@ it. The genesis is the cluster's first signed list of members and clients.
 
 from __future__ import annotations
 
-from dwcp.base_errors import BadCluster, DWCPError, NotExecuted, Refused
-from dwcp.wire.codes import Code
-from dwcp.wire.reasons import Reason, sentence
+from dwcp_protocol.errors import BadCluster, DWCPError, NotExecuted, Refused
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.reasons import Reason, sentence
 
 __all__ = [
     "BadCluster",

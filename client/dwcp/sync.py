@@ -32,8 +32,8 @@ from typing import (
 )
 
 from dwcp import errors
-from dwcp._arguments import check_created, checked
-from dwcp._blocking import (
+from dwcp._session.deadlines import DEADLINE_MS
+from dwcp.api.blocking import (
     ContextTwin,
     IteratorTwin,
     LoopThread,
@@ -43,20 +43,20 @@ from dwcp._blocking import (
     plain,
     returning,
 )
-from dwcp._client.drivers import EVERY
-from dwcp._session.deadlines import DEADLINE_MS
+from dwcp.api.drivers import EVERY
+from dwcp.api.lease import Lease
+from dwcp.api.watch import Watch
 from dwcp.client import Client
-from dwcp.crdt import Document, Transaction
 from dwcp.documents.doc import Change, Doc
-from dwcp.lease import Lease
+from dwcp.kv.results import WatchResponse
+from dwcp.kv.scan import Scan
+from dwcp.kv.txn import Condition
 from dwcp.recipes.lock import Election, Lock
 from dwcp.recipes.mirror import Mirror, Snapshot
-from dwcp.results import WatchResponse
-from dwcp.scan import Scan
-from dwcp.txn import Condition
-from dwcp.watch import Watch
-from dwcp.wire.operations import KeyValue
-from dwcp.wire.records import EpochRecord
+from dwcp_protocol.arguments import check_created, checked
+from dwcp_protocol.crdt import Document, Transaction
+from dwcp_protocol.messages.operations import KeyValue
+from dwcp_protocol.messages.records import EpochRecord
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Final
 import pytest
 
 if TYPE_CHECKING:
-    from dwcp.machine import Machine, Moment
+    from dwcp_protocol.machine import Machine, Moment
 
 _CLUSTERS: Final[dict[pytest.Config, _Cluster]] = {}
 """The cluster of each run of pytest that has asked for one."""
@@ -135,8 +135,8 @@ class _Cluster:
 
     def reset(self) -> Path:
         """Delete all data, and return the cluster's directory."""
-        from dwcp.directory import read_directory
         from dwcp.sync import _reset_clients
+        from dwcp_runtime.files.client_directory import read_directory
 
         if self.directory is not None:
             # Clients from earlier tests keep local copies of shared documents. Reset these clients,

@@ -15,14 +15,12 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any, Final, TypeVar
 
-from dwcp import errors, results
+from dwcp import errors
 from dwcp.client import Client
-from dwcp.driver import driver_of
-from dwcp.results import Answered, Header
-from dwcp.subscription import Subscription
-from dwcp.wire.codes import Code
-from dwcp.wire.operations import Operation, RangeRequest
-from dwcp.wire.query import may_be_old
+from dwcp.driver.driver import driver_of
+from dwcp.driver.subscription import Subscription
+from dwcp.kv import results
+from dwcp.kv.results import Answered, Header
 from dwcp_gateway.auth.account_store import AccountStore
 from dwcp_gateway.auth.rights import Rights, WatchRights
 from dwcp_gateway.auth.tokens import TOO_MANY_REQUESTS
@@ -33,6 +31,9 @@ from dwcp_gateway.presence import Presence
 from dwcp_gateway.proto.rpc_pb2 import PutResponse as EmptyAnswer
 from dwcp_gateway.proto.rpc_pb2 import ResponseHeader, WatchResponse
 from dwcp_gateway.watch_quota import WatchQuota
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.operations import Operation, RangeRequest
+from dwcp_protocol.messages.query import may_be_old
 
 ETCD_VERSION: Final = "3.6.0"
 """The etcd version that we report. Some callers check that it is 3.5.13 or newer."""

@@ -18,8 +18,6 @@ from typing import Final
 
 from dwcp import errors
 from dwcp.client import client_of
-from dwcp.directory import CLIENT_KEY_FILE, ClientFiles, read_directory
-from dwcp.wire.codes import Code
 from dwcp_gateway.auth.account_store import AccountStore, open_accounts
 from dwcp_gateway.auth.rights import NEEDS, AccountRights, Need, need_of
 from dwcp_gateway.auth.tokens import Caller
@@ -28,7 +26,9 @@ from dwcp_gateway.backend import PROGRESS_NOTIFY_MS, Backend
 from dwcp_gateway.health import Health, check_backend
 from dwcp_gateway.limits import GatewayLimits
 from dwcp_gateway.presence import Presence
-from dwcp_runtime.refusals import Refusals
+from dwcp_protocol.messages.codes import Code
+from dwcp_runtime.files.client_directory import CLIENT_KEY_FILE, ClientFiles, read_directory
+from dwcp_runtime.server.refusals import Refusals
 
 _log = logging.getLogger(__name__)
 CLIENTS: Final = "clients"

@@ -17,9 +17,9 @@ from functools import partial
 from typing import Final
 
 from dwcp import errors
-from dwcp.wire.operations import StatusResponse
 from dwcp_gateway.auth.account_store import UNKNOWN
 from dwcp_gateway.backend import Backend
+from dwcp_protocol.messages.operations import StatusResponse
 
 CHECK_GAP_S: Final = 0.1
 WATCH_GAP_S: Final = 2.0

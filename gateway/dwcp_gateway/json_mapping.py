@@ -20,9 +20,9 @@ import msgspec
 from google.protobuf import json_format
 from google.protobuf.message import Message
 
-from dwcp.wire.codes import Code
-from dwcp.wire.constants import MAX_TXN_OPERATIONS
 from dwcp_gateway.proto.rpc_pb2 import TxnRequest
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.constants import MAX_TXN_OPERATIONS
 
 Json = dict[str, Any]
 _Message = TypeVar("_Message", bound=Message)

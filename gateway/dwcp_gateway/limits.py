@@ -6,7 +6,7 @@ waiting times.
 
 from dataclasses import dataclass
 
-from dwcp_runtime.listener import ANSWER_BYTES_MAX, MIB, TRUSTED, PoolLimits
+from dwcp_runtime.server.listener import ANSWER_BYTES_MAX, MIB, TRUSTED, PoolLimits
 
 
 @dataclass(slots=True)

@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from typing import Final, Self
 
 from dwcp import errors
-from dwcp.wire.codes import Code
 from dwcp_gateway.limits import GatewayLimits
+from dwcp_protocol.messages.codes import Code
 
 LIST_IN_PAGES: Final = "set a limit to list the keys in smaller pages"
 

@@ -16,18 +16,18 @@ from prometheus_client import Counter, Gauge
 from prometheus_client.core import CounterMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from dwcp.limits import Allowance
-from dwcp.wire.codes import Code
-from dwcp.wire.operations import StatusResponse
 from dwcp_gateway.auth.rights import TOO_MANY_LISTED
 from dwcp_gateway.auth.tokens import TOO_MANY_LOGINS
 from dwcp_gateway.backend import TOO_LARGE, Backend, code_of
 from dwcp_gateway.json_mapping import TOO_MANY_ITEMS, TOO_MANY_OPERATIONS
 from dwcp_gateway.list_budget import LIST_IN_PAGES
 from dwcp_gateway.services.methods import WRITES, Method
-from dwcp_runtime.certificates import TlsMonitor
-from dwcp_runtime.metrics import new_registry
-from dwcp_runtime.refusals import Refusals
+from dwcp_protocol.limits import Allowance
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.operations import StatusResponse
+from dwcp_runtime.server.metrics import new_registry
+from dwcp_runtime.server.refusals import Refusals
+from dwcp_runtime.tls.certificates import TlsMonitor
 
 _TOO_LARGE: Final = (TOO_LARGE, TOO_MANY_OPERATIONS, TOO_MANY_ITEMS, TOO_MANY_LISTED, LIST_IN_PAGES)
 _SECONDS: Final = (0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0)

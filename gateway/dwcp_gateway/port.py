@@ -21,9 +21,9 @@ from msgspec import structs
 
 from dwcp_gateway.grpc.http2_headers import PREFACE
 from dwcp_gateway.grpc.rpc import RpcServer
-from dwcp_runtime.addresses import join_address
-from dwcp_runtime.certificates import TlsFiles, renewing_context
-from dwcp_runtime.listener import Listener
+from dwcp_runtime.net.addresses import join_address
+from dwcp_runtime.server.listener import Listener
+from dwcp_runtime.tls.certificates import TlsFiles, renewing_context
 
 
 class _FirstBytes(asyncio.Protocol):

@@ -27,12 +27,17 @@ from typing import Final, TypeVar
 import msgspec
 
 from dwcp import errors
-from dwcp.driver import Driver
-from dwcp.wire.hello import GATEWAY_NOTICE_S, GATEWAYS_LISTED_MAX, GatewayNote, GatewayNotice
-from dwcp.wire.quorum import agreed_highest, agreed_values, liars
-from dwcp.wire.signing import digest
+from dwcp.driver.driver import Driver
 from dwcp_gateway.auth.user_file import UserFile
-from dwcp_runtime.outage_log import OutageLog
+from dwcp_protocol.messages.hello import (
+    GATEWAY_NOTICE_S,
+    GATEWAYS_LISTED_MAX,
+    GatewayNote,
+    GatewayNotice,
+)
+from dwcp_protocol.messages.quorum import agreed_highest, agreed_values, liars
+from dwcp_protocol.messages.signing import digest
+from dwcp_runtime.logs.outage_log import OutageLog
 
 NO_LEADER: Final = "etcdserver: no leader"
 TRY_ANOTHER: Final = "there is no connection available"

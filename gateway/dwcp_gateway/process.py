@@ -21,10 +21,8 @@ from typing import Final
 
 from aiohttp import web
 
-from dwcp import errors, tracing
+from dwcp import errors
 from dwcp.client import client_of
-from dwcp.directory import CLIENT_KEY_FILE, ClientFiles, new_genesis_in, read_directory
-from dwcp.wire.records import EpochRecord
 from dwcp_gateway.auth.user_file import BadUsersError
 from dwcp_gateway.backend import PROGRESS_NOTIFY_MS
 from dwcp_gateway.backends import Backends, open_backends
@@ -33,14 +31,22 @@ from dwcp_gateway.http.health import probes_runner
 from dwcp_gateway.http.server import JsonServer
 from dwcp_gateway.metrics import GatewayMetrics
 from dwcp_gateway.port import open_port, url_of
-from dwcp_runtime.addresses import join_address
-from dwcp_runtime.certificates import TlsFiles
-from dwcp_runtime.event_loop import EventLoop
-from dwcp_runtime.garbage_collection import collect_rarely
-from dwcp_runtime.http_server import HttpServer
-from dwcp_runtime.json_log import ensure_logging
-from dwcp_runtime.os_errors import explain
-from dwcp_runtime.readiness import KubeletProbes
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_runtime import tracing
+from dwcp_runtime.files.client_directory import (
+    CLIENT_KEY_FILE,
+    ClientFiles,
+    new_genesis_in,
+    read_directory,
+)
+from dwcp_runtime.logs.json_log import ensure_logging
+from dwcp_runtime.net.addresses import join_address
+from dwcp_runtime.server.event_loop import EventLoop
+from dwcp_runtime.server.garbage_collection import collect_rarely
+from dwcp_runtime.server.http_server import HttpServer
+from dwcp_runtime.server.readiness import KubeletProbes
+from dwcp_runtime.text.os_errors import explain
+from dwcp_runtime.tls.certificates import TlsFiles
 
 EXIT_NO_CLUSTER: Final = 3
 EXIT_ADDRESS: Final = 4

@@ -13,11 +13,11 @@ from typing import Final
 from aiohttp import web
 from opentelemetry.trace import SpanKind, StatusCode
 
-from dwcp.tracing.export import W3C, get_tracer
 from dwcp_gateway.grpc.http2 import Stream
 from dwcp_gateway.grpc.rpc import RpcServer, _Call
 from dwcp_gateway.http.server import JsonServer, method_of
 from dwcp_gateway.services.methods import Direct, Method
+from dwcp_runtime.tracing.export import W3C, get_tracer
 
 _TRACER: Final = get_tracer()
 

@@ -4,7 +4,7 @@ The package `resource` defines the custom resource DWCPCluster. `plan` decides w
 `status` computes the resource's status. `cluster` runs the reconcile loop, either on Kubernetes
 (`kube`) or with local processes (`local`).
 
-`admin`, `backups` and `diagnostics` implement the `dwcp` commands for administrators.
+`diagnostics` collects what `dwcp status` and `dwcp report` show.
 
 docs/glossary.md defines the terms that this package uses.
 """

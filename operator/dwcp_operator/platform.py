@@ -13,8 +13,6 @@ from collections.abc import Awaitable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from dwcp.wire.constants import CLUSTER_VERSION_MIN
-from dwcp.wire.records import Origin
 from dwcp_operator.plan.observation import MemberObserved, Node, Source
 from dwcp_operator.plan.placement import Place
 from dwcp_operator.plan.steps import WaitFor
@@ -25,8 +23,10 @@ from dwcp_operator.secret_store import SecretStore
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.events import EventKind, EventReason
 from dwcp_operator.status.situation import Situation
-from dwcp_runtime.expiry import Validity
+from dwcp_protocol.messages.constants import CLUSTER_VERSION_MIN
+from dwcp_protocol.messages.records import Origin
 from dwcp_runtime.progress import Progress
+from dwcp_runtime.tls.expiry import Validity
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,9 +11,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, Protocol
 
-from dwcp.identity import Ed25519Signer
 from dwcp_operator.errors import StoreError
 from dwcp_operator.resource.secret_ids import SecretId
+from dwcp_runtime.identity import Ed25519Signer
 
 MISSING: Final = "is missing: restore it"
 

@@ -26,13 +26,13 @@ from typing import Any, Final, get_args
 
 import click
 
-from dwcp_runtime.event_loop import EventLoop, on_loop_error
-from dwcp_runtime.garbage_collection import collect_rarely
+from dwcp_runtime.server.event_loop import EventLoop, on_loop_error
+from dwcp_runtime.server.garbage_collection import collect_rarely
 
 if __name__ == "__main__":
     collect_rarely()  # otherwise, garbage collection takes a tenth of the startup time
 
-from dwcp.wire.records import MachineSetting
+from dwcp_protocol.messages.records import MachineSetting
 from dwcp_replica.durable.faults import is_disk_failure
 from dwcp_replica.node.config import EXIT_FAULT, EXIT_MACHINE, EXIT_REFUSED, Address, NodeConfig
 from dwcp_replica.node.process import ReplicaProcess
@@ -40,8 +40,8 @@ from dwcp_replica.node.supervisor import leaves
 from dwcp_replica.node.watchdog import Watchdog
 from dwcp_replica.store.failed_steps import MachineError
 from dwcp_replica.store.machine import load_machine
-from dwcp_runtime.certificates import TlsFiles
-from dwcp_runtime.json_log import LogFormat, configure_logging
+from dwcp_runtime.logs.json_log import LogFormat, configure_logging
+from dwcp_runtime.tls.certificates import TlsFiles
 
 GARBAGE_OBJECTS: Final = 5_000
 """The garbage collector runs after this many new objects.

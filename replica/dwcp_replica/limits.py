@@ -9,12 +9,12 @@ Some limits are shared by all connections that have the same owner:
 
 from dataclasses import dataclass
 
-from dwcp.crdt.replication.exchanges import WINDOW_BYTES
+from dwcp_protocol.crdt.replication.exchanges import WINDOW_BYTES
 
 
 @dataclass(slots=True)
 class NodeLimits:
-    """Limits that don't affect the replicated state. For all other limits, see wire/constants.py.
+    """Limits that don't affect the replicated state. For the others, see messages/constants.py.
 
     Users cannot set these values. Tests override them in order to reach a limit quickly.
     """

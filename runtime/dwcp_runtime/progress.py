@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
-from dwcp.wire.status import Progress as Progress  # noqa: PLC0414 - part of this interface
+from dwcp_protocol.messages.status import Progress as Progress  # noqa: PLC0414 - part of this interface
 
 STALL_S: Final = 120.0
 """How long a command waits for work that does not advance."""

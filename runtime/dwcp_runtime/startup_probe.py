@@ -15,7 +15,7 @@ from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from typing import Final
 from urllib.parse import urlsplit
 
-from dwcp_runtime.probe_settings import WAIT_S_MAX
+from dwcp_runtime.server.probe_settings import WAIT_S_MAX
 
 SILENCE_S_MAX: Final = 120
 TIMEOUT_S: Final = 10

@@ -39,9 +39,9 @@ FOLLOWED = {
         "cli/cluster/lifecycle.py: get",
         "cli/cluster/lifecycle.py: put",
         "cli/cluster/lifecycle.py: up",
-        "client/directory.py: up",
-        "client/driver.py: status",
-        "operator/admin/epochs.py: status",
+        "runtime/files/client_directory.py: up",
+        "client/driver/driver.py: status",
+        "maintenance/admin/epochs.py: status",
         "operator/local/recovery.py: down",
         "operator/local/control.py: up",
         "operator/local/gateway.py: up",
@@ -62,11 +62,11 @@ NOT_FOLLOWED = {
         "cli/cluster/lifecycle.py: admin client export",
         "cli/data/txn_syntax.py: txn",
         "client/testing.py: pytest-fixture",
-        "client/wire/records.py: migrate",
+        "protocol/messages/records.py: migrate",
         "console/standalone.py: kubectl console",
         "gateway/auth/passwords.py: gateway user",
-        "operator/backups/encryption.py: backup keygen",
-        "operator/backups/replay.py: backup export",
+        "maintenance/backups/encryption.py: backup keygen",
+        "maintenance/backups/replay.py: backup export",
         "operator/cluster/other_sites.py: up",
         "operator/diagnostics/report.py: report",
         "operator/local/merge.py: admin client add",
@@ -90,9 +90,9 @@ NOT_FOLLOWED = {
         "cli/data/keys.py: status",
         "cli/data/lock.py: status",
         "cli/diagnostics/links.py: status",
-        "client/directory.py: status",
-        "client/driver.py: kubectl recover",
-        "client/driver.py: recover",
+        "runtime/files/client_directory.py: status",
+        "client/driver/driver.py: kubectl recover",
+        "client/driver/driver.py: recover",
         "console/src/conditions.ts: status",
         "console/src/index.html: status",
         "gateway/auth/account_store.py: status",
@@ -101,7 +101,7 @@ NOT_FOLLOWED = {
         "operator/local/manifest_checks.py: down",
         "operator/local/recovery.py: up",
         "operator/local/upgrade.py: up",
-        "operator/undo/room.py: status",
+        "maintenance/undo/room.py: status",
     },
     KUBERNETES: {
         "cli/plugin/changes.py: kubectl status",
@@ -115,12 +115,12 @@ NOT_FOLLOWED = {
         "gateway/migrate/authentication.py: gateway",
         "gateway/migrate/authentication.py: migrate finish",
         "gateway/migrate/proxy.py: migrate cut-over",
-        "operator/backups/errors.py: migrate",
+        "maintenance/backups/errors.py: migrate",
         "operator/local/control.py: down",
     },
     "tests/cli/cluster/test_recover.py": {
         "cli/cluster/recover.py: backup restore",
-        "client/directory.py: recover",
+        "runtime/files/client_directory.py: recover",
         "operator/local/layout.py: recover",
         "operator/local/platform.py: recover",
         "operator/local/recovery.py: recover",
@@ -132,13 +132,13 @@ NOT_FOLLOWED = {
         "cli/data/doc.py: doc list",
         "replica/api/documents.py: doc token",
     },
-    "tests/cli/data/test_undo.py": {"operator/undo/room.py: compact"},
+    "tests/cli/data/test_undo.py": {"maintenance/undo/room.py: compact"},
     "tests/cli/cluster/test_archive.py": {
         "cli/cluster/archive.py: archive list",
-        "operator/audit/location.py: archive create",
-        "operator/audit/report.py: archive verify",
-        "client/wire/reasons.py: archive forget",
-        "client/wire/reasons.py: archive list",
+        "maintenance/audit/location.py: archive create",
+        "maintenance/audit/report.py: archive verify",
+        "protocol/messages/reasons.py: archive forget",
+        "protocol/messages/reasons.py: archive list",
     },
     "tests/cli/diagnostics/test_evidence.py": {"console/src/evidence.tsx: evidence"},
     "tests/gateway/auth/test_accounts.py": {"gateway/auth/account_store.py: gateway disable-auth"},
@@ -146,7 +146,7 @@ NOT_FOLLOWED = {
         "operator/kube/recovery_request.py: kubectl recover",
         "operator/kube/leftovers.py: kubectl recover",
     },
-    "tests/operator/backups/test_local_restore.py": {"operator/backups/local_restore.py: up"},
+    "tests/operator/local/test_prepare_restore.py": {"operator/local/prepare_restore.py: up"},
     "tests/operator/test_expressions.py": {"operator/resource/applicability.py: up"},
     "tests/release/test_upgrade.py": {"operator/local/changes.py: restart"},
 }
@@ -159,7 +159,7 @@ SUGGESTION = re.compile(r"(?:^|[`\"]|: |; )((?:kubectl )?dwcp [a-z][^`\";\n]*)")
 
 
 def suggestions() -> Iterator[tuple[Message, str]]:
-    pages = (ROOT / "operator/console" / "src").glob("*.*")
+    pages = (ROOT / "console/page" / "src").glob("*.*")
     texts = [Message(f"console/src/{path.name}", path.read_text()) for path in pages]
     for message in (*messages(("dwcp ",)), *texts):
         for line in SUGGESTION.findall(message.text):

@@ -15,6 +15,7 @@ from dwcp_cli.group import COMMANDS
 SLOW: Final = {
     "aiohttp",
     "cryptography",
+    "dwcp_maintenance",
     "dwcp_operator",
     "dwcp_replica",
     "grpc",
@@ -35,12 +36,12 @@ websockets) take 150 ms together, and every command that talks to a cluster need
 KEYS: Final = ("put", "get", "del", "watch", "txn", "compact", "lease", "bench")
 MAY_LOAD: Final[dict[str, set[str]]] = {
     "doc": {"sqlite3"},
-    "admin": {"aiohttp", "dwcp_operator"},
-    "backup": {"aiohttp", "dwcp_operator"},
-    "load": {"aiohttp", "dwcp_operator", "sqlite3"},
-    "undo": {"aiohttp", "dwcp_operator", "sqlite3"},
-    "audit": {"aiohttp", "dwcp_operator"},
-    "archive": {"aiohttp", "dwcp_operator"},
+    "admin": {"aiohttp", "dwcp_maintenance"},
+    "backup": {"aiohttp", "dwcp_maintenance"},
+    "load": {"aiohttp", "dwcp_maintenance", "sqlite3"},
+    "undo": {"aiohttp", "dwcp_maintenance", "sqlite3"},
+    "audit": {"aiohttp", "dwcp_maintenance"},
+    "archive": {"aiohttp", "dwcp_maintenance"},
 }
 """The packages that each command's module may load. Unlisted modules may load none."""
 

@@ -19,11 +19,11 @@ import uvloop
 from dwcp import errors
 from dwcp._session.operation_queue import Limits
 from dwcp.client import Client
-from dwcp.driver import driver_of
-from dwcp.keys import prefix_end
+from dwcp.driver.driver import driver_of
 from dwcp.sync import SyncClient
-from dwcp.wire.codes import Code
-from dwcp.wire.operations import (
+from dwcp_protocol.keys import prefix_end
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.operations import (
     Failure,
     KeyValue,
     PutRequest,
@@ -406,7 +406,7 @@ async def test_without_opentelemetry_a_traced_client_works_and_names_the_extra(
 ) -> None:
     monkeypatch.setenv("DWCP_TRACING", "1")
     monkeypatch.setitem(sys.modules, "opentelemetry.trace", None)
-    monkeypatch.delitem(sys.modules, "dwcp.tracing.client_spans", raising=False)
+    monkeypatch.delitem(sys.modules, "dwcp.driver.client_spans", raising=False)
     async with client_of(loopback) as client:
         assert (await client.put("a", "1")).revision == 2
     assert "pip install opentelemetry-exporter-otlp-proto-http" in caplog.text

@@ -8,8 +8,8 @@ import msgspec
 import pytest
 
 from dwcp._session.reply_checker import Collector, ReplyChecker
-from dwcp.wire.chain import Certificate, VoteSig
-from dwcp.wire.committed_reply import Committed
+from dwcp_protocol.messages.chain import Certificate, VoteSig
+from dwcp_protocol.messages.committed_reply import Committed
 from support.client.crash_trust import RESULTS, Cluster
 from support.consensus.conversation import Conversation
 

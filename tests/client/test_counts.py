@@ -21,22 +21,22 @@ from dwcp._session.reply_checker import Collector, ReplyChecker
 from dwcp._session.session import SessionCore
 from dwcp._session.sources import Sources
 from dwcp._watches.watch_core import Cancelled, Delivery, WatchCore
-from dwcp.crdt import Outbox, Voters, make_receipt
-from dwcp.wire.chain import VoteSig
-from dwcp.wire.committed_reply import Committed
-from dwcp.wire.documents.frontiers import Frontier, FrontierVote
-from dwcp.wire.documents.operations import Operation
-from dwcp.wire.envelope import BusyReply, Envelope, Rejected, Reply, signed_refusal
-from dwcp.wire.envelope import reply_signing_bytes as reply_bytes
-from dwcp.wire.epoch_chain import CertifiedRecord, slot_signing_bytes, successor
-from dwcp.wire.operations import KeyValue, RangeRequest, RangeResponse
-from dwcp.wire.query import QueryReply, query_reply_signing_bytes
-from dwcp.wire.records import EpochRecord, scope_of
-from dwcp.wire.reports import NetworkReport
-from dwcp.wire.shared_replies import SALT_BYTES, sign_together
-from dwcp.wire.watch import LAST, Page, WatchEvent, encode_events, page_signing_bytes
+from dwcp_protocol.cluster.log import Batch
+from dwcp_protocol.crdt import Outbox, Voters, make_receipt
+from dwcp_protocol.messages.chain import VoteSig
+from dwcp_protocol.messages.committed_reply import Committed
+from dwcp_protocol.messages.documents.frontiers import Frontier, FrontierVote
+from dwcp_protocol.messages.documents.operations import Operation
+from dwcp_protocol.messages.envelope import BusyReply, Envelope, Rejected, Reply, signed_refusal
+from dwcp_protocol.messages.envelope import reply_signing_bytes as reply_bytes
+from dwcp_protocol.messages.epoch_chain import CertifiedRecord, slot_signing_bytes, successor
+from dwcp_protocol.messages.operations import KeyValue, RangeRequest, RangeResponse
+from dwcp_protocol.messages.query import QueryReply, query_reply_signing_bytes
+from dwcp_protocol.messages.records import EpochRecord, scope_of
+from dwcp_protocol.messages.reports import NetworkReport
+from dwcp_protocol.messages.shared_replies import SALT_BYTES, sign_together
+from dwcp_protocol.messages.watch import LAST, Page, WatchEvent, encode_events, page_signing_bytes
 from dwcp_replica.store.store import Store
-from dwcp_runtime.wire.log import Batch
 from dwcp_sim.world.memory_records import MemoryRecords
 from support.client.members import OK, Members, results
 

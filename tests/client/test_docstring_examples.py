@@ -19,7 +19,7 @@ import pytest
 import pytest_asyncio
 
 import dwcp
-from dwcp.wire.records import MachineSetting
+from dwcp_protocol.messages.records import MachineSetting
 from support.client.documents import cluster
 from support.pages import BLOCK, DOCS
 from support.replica.harness import QUICK

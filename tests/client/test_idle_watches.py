@@ -9,9 +9,9 @@ import pytest
 from dwcp import errors
 from dwcp._watches.watch_core import COMPACTION_TICKS_MAX, Cancelled
 from dwcp.client import Client
-from dwcp.wire.operations import CompactionRequest, PutRequest
-from dwcp.wire.watch import LAST, Page, Pull, encode_events
 from dwcp_gateway.proto import rpc_pb2 as pb
+from dwcp_protocol.messages.operations import CompactionRequest, PutRequest
+from dwcp_protocol.messages.watch import LAST, Page, Pull, encode_events
 from dwcp_replica.limits import NodeLimits
 from dwcp_replica.node.clients.pending_pulls import PendingPulls
 from dwcp_replica.store.kv import recent_writes

@@ -8,9 +8,9 @@ from collections.abc import AsyncIterator
 import pytest
 
 from dwcp import Client, Limits
-from dwcp.driver import driver_of
-from dwcp.wire.operations import KeyValue
-from dwcp.wire.watch import WatchEvent, hashed_events
+from dwcp.driver.driver import driver_of
+from dwcp_protocol.messages.operations import KeyValue
+from dwcp_protocol.messages.watch import WatchEvent, hashed_events
 from support.client.inside import make_nearest, sockets_of
 from support.client.loopback import Loopback, altered
 from support.client.watching import take

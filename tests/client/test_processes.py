@@ -12,7 +12,7 @@ import pytest
 from dwcp import errors
 from dwcp._session.operation_queue import Limits
 from dwcp.client import Client
-from dwcp.wire.operations import LeaseGrantRequest, PutRequest
+from dwcp_protocol.messages.operations import LeaseGrantRequest, PutRequest
 from support.client.inside import session_core_of
 from support.client.processes import dwcp, process_cluster
 from support.replica.harness import Place, Processes
@@ -24,7 +24,7 @@ from dwcp_cli import main
 try:
     main()
 finally:
-    slow = {"aiohttp", "cryptography", "dwcp_operator", "dwcp_replica", "pydantic", "sqlite3"}
+    slow = {"aiohttp", "cryptography", "dwcp_maintenance", "dwcp_operator", "dwcp_replica", "pydantic", "sqlite3"}
     print(*sorted(slow & set(sys.modules)), file=sys.stderr)
 """
 

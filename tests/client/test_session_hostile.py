@@ -14,9 +14,9 @@ from hypothesis import strategies as st
 from dwcp._session import operation_queue, outcomes, reply_checker, session
 from dwcp._session.operation_queue import Limits
 from dwcp._session.outcomes import Declined, Unknown
-from dwcp.results import Answered
-from dwcp.wire.envelope import decode_body
-from dwcp.wire.operations import OpenSession, PutRequest, PutResponse, RangeRequest
+from dwcp.kv.results import Answered
+from dwcp_protocol.messages.envelope import decode_body
+from dwcp_protocol.messages.operations import OpenSession, PutRequest, PutResponse, RangeRequest
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.sessions import SessionLimits
 from support.client.world import LIARS, Faults, Lie, World
@@ -215,6 +215,15 @@ def test_the_session_uses_no_clock_randomness_or_io(module: object) -> None:
             imported |= {alias.name.split(".")[0] for alias in node.names}
         elif isinstance(node, ast.ImportFrom):
             imported.add(str(node.module).split(".")[0])
-    pure = {"__future__", "ast", "collections", "dataclasses", "dwcp", "msgspec", "typing"}
+    pure = {
+        "__future__",
+        "ast",
+        "collections",
+        "dataclasses",
+        "dwcp",
+        "dwcp_protocol",
+        "msgspec",
+        "typing",
+    }
     pure |= {"contextlib", "math", "re"}
     assert imported <= pure

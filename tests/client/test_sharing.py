@@ -13,8 +13,9 @@ from dwcp import errors
 from dwcp._session.operation_queue import group_of
 from dwcp._session.outcomes import Unknown
 from dwcp.client import Client
-from dwcp.results import Answered, PutResult
-from dwcp.wire.operations import (
+from dwcp.kv.results import Answered, PutResult
+from dwcp_gateway.proto import rpc_pb2 as pb
+from dwcp_protocol.messages.operations import (
     Compare,
     Deferred,
     LeaseKeepAliveRequest,
@@ -24,9 +25,8 @@ from dwcp.wire.operations import (
     RangeResponse,
     TxnRequest,
 )
-from dwcp.wire.query import Query, decode_query_body
-from dwcp.wire.reports import HandOverRequest, NetworkReport
-from dwcp_gateway.proto import rpc_pb2 as pb
+from dwcp_protocol.messages.query import Query, decode_query_body
+from dwcp_protocol.messages.reports import HandOverRequest, NetworkReport
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.sessions import SessionLimits
 from support.client.asking import Asking

@@ -17,13 +17,13 @@ import pytest
 from click.testing import CliRunner
 
 from dwcp import Client, Limits
-from dwcp.crdt.replication import exchanges
-from dwcp.directory import GENESIS_FILE
-from dwcp.driver import driver_of
-from dwcp.wire.records import ModePolicy, Settings, Trust
+from dwcp.driver.driver import driver_of
 from dwcp_cli.cluster.backup import create
-from dwcp_operator.backups.download import make_permit
+from dwcp_maintenance.backups.download import make_permit
+from dwcp_protocol.crdt.replication import exchanges
+from dwcp_protocol.messages.records import ModePolicy, Settings, Trust
 from dwcp_replica.limits import NodeLimits
+from dwcp_runtime.files.client_directory import GENESIS_FILE
 from dwcp_torture.links import Links
 from support.client.documents import typed
 from support.client.inside import sockets_of
@@ -115,7 +115,7 @@ async def test_most_pages_of_a_list_come_from_one_member(tmp_path: Path) -> None
 async def test_many_watches_of_large_values_keep_their_connections(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dwcp.limits.channel.QUEUE_BYTES_MAX", 2 * 1024**2)
+    monkeypatch.setattr("dwcp_protocol.limits.channel.QUEUE_BYTES_MAX", 2 * 1024**2)
     async with behind_proxy(tmp_path) as (client, links), AsyncExitStack() as stack:
         sockets = sockets_of(client)
         await asyncio.gather(*(client.put(f"w{n}", VALUE) for n in range(30)))

@@ -16,9 +16,10 @@ import pytest
 from msgspec import Struct
 
 import dwcp
-from dwcp import crdt, sync
-from dwcp._blocking import Twin
-from dwcp.documents import errors as file_errors
+from dwcp import sync
+from dwcp.api.blocking import Twin
+from dwcp_protocol import crdt
+from dwcp_runtime.documents import errors as file_errors
 
 PUBLIC = [getattr(dwcp, name) for name in dwcp.__all__]
 ARGUMENTS: dict[type, tuple[object, ...]] = {

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from dwcp.wire.documents.names import DocumentCreateRequest
-from dwcp.wire.rights import ALL_RIGHTS
+from dwcp_protocol.messages.documents.names import DocumentCreateRequest
+from dwcp_protocol.messages.rights import ALL_RIGHTS
 from dwcp_replica.store import trail, trail_pages
 from support.gateway.guarded import HttpCaller, cluster
 from support.gateway.json_api import b64

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from dwcp.results import DocumentList
-from dwcp.wire.constants import MAX_KEY_BYTES
-from dwcp.wire.operations import PutRequest
+from dwcp.kv.results import DocumentList
 from dwcp_console.documents import NAMES_MAX, document_names
 from dwcp_gateway.auth.tokens import Caller
+from dwcp_protocol.messages.constants import MAX_KEY_BYTES
+from dwcp_protocol.messages.operations import PutRequest
 from support.gateway.guarded import HttpCaller, cluster
 from support.gateway.json_api import b64
 

@@ -11,7 +11,7 @@ import pytest
 
 from support.console.cluster import ROOT, SOURCES
 
-BUILT = ROOT / "operator" / "dwcp_console" / "static"
+BUILT = ROOT / "console" / "dwcp_console" / "static"
 BYTES_MAX = 300_000
 
 
@@ -21,7 +21,7 @@ def test_the_built_page_is_current(packages: Path, tmp_path: Path) -> None:
     built = {file.name: file.read_bytes() for file in BUILT.iterdir()}
     fresh = {file.name: file.read_bytes() for file in tmp_path.iterdir()}
     assert built.keys() == fresh.keys()
-    assert built == fresh, "run `make console`, and commit operator/dwcp_console/static"
+    assert built == fresh, "run `make console`, and commit console/dwcp_console/static"
 
 
 @pytest.mark.slow

@@ -14,10 +14,10 @@ import pytest
 from dwcp import errors
 from dwcp.client import Client
 from dwcp.documents.doc import Doc
-from dwcp.wire.rights import NO_RIGHTS
 from dwcp_console import documents
 from dwcp_console.documents import AssignEdit, OpenDocument, SpliceEdit
 from dwcp_gateway.backend import Backend
+from dwcp_protocol.messages.rights import NO_RIGHTS
 from support.client.documents import cluster
 from support.client.inside import offline_synchronizer, synchronizer_of
 from support.client.members import Members

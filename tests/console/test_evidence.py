@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from dwcp.identity import Ed25519Verifier
-from dwcp.wire.epoch_chain import RecordChain
 from dwcp_console.evidence import statements
+from dwcp_protocol.messages.epoch_chain import RecordChain
 from dwcp_replica.diagnostics.evidence import ask_convictions, fetch_proofs
+from dwcp_runtime.identity import Ed25519Verifier
 from support.replica.harness import Tasks
 from support.wait import until
 

@@ -8,7 +8,7 @@ from dwcp_operator.kube.objects.names import Object
 from dwcp_operator.resource.access import CertificateStatus
 from dwcp_operator.resource.backups import BackupStatus, BackupTaken
 from dwcp_operator.resource.cluster import ClusterStatus
-from dwcp_runtime.wire.last_backup import Backup
+from dwcp_protocol.cluster.last_backup import Backup
 
 DAYS = [f"2026-01-0{day}T00:00:00Z" for day in range(1, 5)]
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from dwcp.wire.status import EvidenceSummary, ModesView, NetworkView, PeerView
 from dwcp_console.overview import TEXT_CHARS_MAX, Observation, agree, overview
+from dwcp_protocol.messages.status import EvidenceSummary, ModesView, NetworkView, PeerView
 from support.console.reports import NAMES, RECORD, overview_of, report
 
 

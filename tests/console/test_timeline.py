@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from dwcp.wire.epoch_chain import successor
 from dwcp_console.timeline import EVENTS_MAX, Timeline
+from dwcp_protocol.messages.epoch_chain import successor
 from support.client.epochs import Epochs
 from support.console.reports import NAMES, RECORD, overview_of, report
 

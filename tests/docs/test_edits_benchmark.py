@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from websockets.asyncio.client import connect
 
-from dwcp.net.tls import client_context
+from dwcp_runtime.tls.trust import client_context
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 

@@ -6,8 +6,8 @@ from typing import get_args
 
 import pytest
 
-from dwcp.limits import Limit
-from dwcp.limits.names import MeasuredLimit
+from dwcp_protocol.limits import Limit
+from dwcp_protocol.limits.names import MeasuredLimit
 from tools.limits_page import ROWS, Shown
 from tools.reference import FOLDER, PAGES, render
 

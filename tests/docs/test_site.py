@@ -83,10 +83,10 @@ def test_the_front_page_has_the_logo_and_the_colours_of_the_console(
     page.goto(address)
     expect(page.get_by_role("article")).to_contain_text("DWCP is a replicated key-value store")
     logo = page.get_by_role("img", name="logo").first.get_attribute("src")
-    icon = (ROOT / "operator/console" / "src" / "icon.svg").read_bytes()
+    icon = (ROOT / "console/page" / "src" / "icon.svg").read_bytes()
     assert page.request.get(f"{address}/{logo}").body() == icon
     accent = re.search(
-        r"--accent: light-dark\(#(\w+)", (ROOT / "operator/console/src/style.css").read_text()
+        r"--accent: light-dark\(#(\w+)", (ROOT / "console/page/src/style.css").read_text()
     )
     assert accent is not None
     start = page.get_by_role("link", name="Start on your machine")

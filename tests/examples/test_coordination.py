@@ -16,7 +16,7 @@ import pytest
 import pytest_asyncio
 
 import dwcp
-from dwcp.wire.records import Protocol
+from dwcp_protocol.messages.records import Protocol
 from support.client import lock_trial
 from support.client.processes import failed_member, process_cluster
 from support.pages import BLOCK, DOCS

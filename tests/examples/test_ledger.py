@@ -14,9 +14,9 @@ import pytest
 
 from dwcp import errors
 from dwcp.client import Client
-from dwcp.machine import CommandRefusedError, Moment
-from dwcp.wire.operations import Command, CommandResult, PutRequest
-from dwcp.wire.records import MachineSetting, Settings
+from dwcp_protocol.machine import CommandRefusedError, Moment
+from dwcp_protocol.messages.operations import Command, CommandResult, PutRequest
+from dwcp_protocol.messages.records import MachineSetting, Settings
 from support.replica.harness import Http, Operator, Processes
 from support.wait import until
 

@@ -16,15 +16,15 @@ from typing import Any, get_args
 
 import pytest
 
-from dwcp.crdt.sequence import ElementSequence
-from dwcp.wire.documents.operations import Edit
-from dwcp.wire.documents.strategies import StrategyName
-from dwcp.wire.operations import Operation, RangeRequest
 from dwcp_gateway.services.methods import METHODS
+from dwcp_protocol.cluster.switch import Switch
+from dwcp_protocol.crdt.sequence import ElementSequence
+from dwcp_protocol.messages.documents.operations import Edit
+from dwcp_protocol.messages.documents.strategies import StrategyName
+from dwcp_protocol.messages.operations import Operation, RangeRequest
 from dwcp_replica.store.kv import ranges
 from dwcp_replica.store.kv.leases import Leases
 from dwcp_replica.store.kv.mvcc import Mvcc
-from dwcp_runtime.wire.switch import Switch
 from support.factor import scaled
 from support.fuzzer import differences
 from support.fuzzer.report import Report

@@ -10,7 +10,7 @@ from typing import Final
 import pytest
 
 from dwcp.client import Client
-from dwcp.keys import prefix_end
+from dwcp_protocol.keys import prefix_end
 from support.client.processes import process_cluster
 from support.gateway.apiserver import OBJECTS, WATCHES, Api, Times, serving
 from support.gateway.process import gateway_process

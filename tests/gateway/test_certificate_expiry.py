@@ -17,7 +17,6 @@ from msgspec.structs import replace
 from prometheus_client.parser import text_string_to_metric_families
 
 from dwcp import errors
-from dwcp.net.http import Connector
 from dwcp_gateway.backends import Backends
 from dwcp_gateway.grpc.rpc import RpcServer
 from dwcp_gateway.http.health import probes_runner
@@ -25,9 +24,10 @@ from dwcp_gateway.http.server import JsonServer
 from dwcp_gateway.migrate.channel import GrpcChannel, tls_context
 from dwcp_gateway.port import open_port
 from dwcp_gateway.proto import rpc_pb2
-from dwcp_runtime.certificates import TlsFiles
-from dwcp_runtime.http_server import HttpServer
-from dwcp_runtime.readiness import KubeletProbes
+from dwcp_runtime.net.http import Connector
+from dwcp_runtime.server.http_server import HttpServer
+from dwcp_runtime.server.readiness import KubeletProbes
+from dwcp_runtime.tls.certificates import TlsFiles
 from support.gateway.harness import running
 from support.replica.authority import Authority
 

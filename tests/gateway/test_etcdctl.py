@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from dwcp.wire.constants import MAX_KEY_BYTES
-from dwcp.wire.operations import PutRequest
+from dwcp_protocol.messages.constants import MAX_KEY_BYTES
+from dwcp_protocol.messages.operations import PutRequest
 from support.gateway.etcdctl import Etcdctl, end, line_of
 from support.gateway.guarded import cluster
 from support.gateway.harness import Running, running

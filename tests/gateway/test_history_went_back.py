@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp.wire.codes import Code
+from dwcp_protocol.messages.codes import Code
 from support.gateway.harness import running
 from support.gateway.json_api import b64
 from support.gateway.process import get, post

@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 
 from dwcp import errors
-from dwcp.wire.codes import Code
-from dwcp.wire.operations import PutRequest, PutResponse
 from dwcp_gateway.auth.passwords import hash_password
 from dwcp_gateway.auth.tokens import TOKEN_S, Caller
 from dwcp_gateway.backend import code_of
 from dwcp_gateway.backends import open_backends
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.operations import PutRequest, PutResponse
 from support.client.rotation import NAME, rotating_cluster
 
 TIMEOUT_MS = 20_000

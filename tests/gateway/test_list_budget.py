@@ -12,7 +12,6 @@ import grpc
 import pytest
 
 from dwcp import Put, errors
-from dwcp.wire.operations import RangeRequest
 from dwcp_gateway.backends import Backends
 from dwcp_gateway.grpc.framing import framed
 from dwcp_gateway.grpc.http2_headers import (
@@ -30,6 +29,7 @@ from dwcp_gateway.list_budget import LIST_IN_PAGES
 from dwcp_gateway.migrate.stores import LocalStore, pages
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services.ranges import read_large_range
+from dwcp_protocol.messages.operations import RangeRequest
 from dwcp_replica.store.kv.limits import KeyLimits
 from dwcp_replica.store.limits import StoreLimits
 from support.gateway.harness import Running, running

@@ -8,10 +8,10 @@ import grpc
 import pytest
 
 from dwcp import errors
-from dwcp.wire.constants import MAX_KEY_BYTES
 from dwcp_gateway.proto import lock_pb2 as lock
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services import locks
+from dwcp_protocol.messages.constants import MAX_KEY_BYTES
 from support.gateway.grpc_client import WatchStream
 from support.gateway.harness import Running
 

@@ -37,7 +37,7 @@ from dwcp_gateway.json_mapping import BadMessageError, decode_json, message_of
 from dwcp_gateway.limits import GatewayLimits
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services.messages import txn_of
-from dwcp_runtime import listener
+from dwcp_runtime.server import listener
 from support.gateway.guarded import cluster
 from support.gateway.harness import Running, running
 from support.gateway.raw_http2 import PUT, RANGE, RANGE_MESSAGE, RawClient, raw_client

@@ -7,7 +7,6 @@ import grpc
 import pytest
 
 from dwcp import errors
-from dwcp.wire.operations import LeaseLeasesResponse, PutRequest
 from dwcp_gateway.auth.rights import LISTED_LEASES_MAX, Rights
 from dwcp_gateway.backends import Backends
 from dwcp_gateway.grpc import http2
@@ -18,6 +17,7 @@ from dwcp_gateway.grpc.http2_headers import (
 )
 from dwcp_gateway.json_mapping import ITEMS_MAX
 from dwcp_gateway.metrics import GatewayMetrics
+from dwcp_protocol.messages.operations import LeaseLeasesResponse, PutRequest
 from support.client.inside import watches_of
 from support.gateway.grpc_client import WatchStream
 from support.gateway.harness import running

@@ -11,11 +11,11 @@ import pytest
 from msgspec.structs import replace
 
 from dwcp import errors
-from dwcp.driver import driver_of
-from dwcp.wire.accounts import AccountsResponse, AccountsSetRequest
-from dwcp.wire.epoch_chain import successor
+from dwcp.driver.driver import driver_of
 from dwcp_gateway.auth.account_store import AccountStore, open_accounts
 from dwcp_gateway.limits import GatewayLimits
+from dwcp_protocol.messages.accounts import AccountsResponse, AccountsSetRequest
+from dwcp_protocol.messages.epoch_chain import successor
 from support.gateway.harness import Running, running, serving
 from support.gateway.json_api import b64
 from support.store.sites import client, with_sites

@@ -17,15 +17,15 @@ from cryptography.hazmat.primitives import serialization
 from msgspec.structs import replace
 
 from dwcp import errors
-from dwcp.net.http import open_session
-from dwcp.wire.rights import NO_RIGHTS, ClientRights
 from dwcp_gateway.backends import Backends
 from dwcp_gateway.grpc.rpc import RpcServer
 from dwcp_gateway.health import Checked, check_backend
 from dwcp_gateway.http.server import JsonServer
 from dwcp_gateway.port import open_port
 from dwcp_gateway.proto import rpc_pb2
-from dwcp_runtime.certificates import TlsFiles
+from dwcp_protocol.messages.rights import NO_RIGHTS, ClientRights
+from dwcp_runtime.net.http import open_session
+from dwcp_runtime.tls.certificates import TlsFiles
 from support.gateway.grpc_client import credentials_of
 from support.gateway.harness import running
 from support.peers.packages import debian_with

@@ -17,7 +17,7 @@ import pytest
 import dwcp
 from dwcp_operator.local.layout import Layout, read_cluster, read_supervisor
 from dwcp_operator.monitoring.files import CONFIG_FILE, DASHBOARD_FILE, EXAMPLE_ADDRESS, RULES_FILE
-from dwcp_runtime.wire.last_backup import LAST_BACKUP_FILE
+from dwcp_protocol.cluster.last_backup import LAST_BACKUP_FILE
 from support.cli.sites import NAMES, Site, local_sites
 from support.prometheus import Prometheus, prometheus
 from support.replica.ports import free_port

@@ -10,7 +10,7 @@ import pytest
 from prometheus_client import CollectorRegistry, generate_latest
 
 from dwcp_operator.resource.manifest import load_manifest
-from dwcp_runtime.refusals import Refusals
+from dwcp_runtime.server.refusals import Refusals
 from support.pages import DOCS
 from support.rehearsal import manifests
 from support.rehearsal.callers import differences

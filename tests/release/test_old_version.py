@@ -14,10 +14,10 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from dwcp.wire.constants import CLUSTER_VERSION_MIN
-from dwcp.wire.records import PREVIOUS_RELEASE, old_version_problem
 from dwcp_cli.group import dwcp
 from dwcp_operator.local.layout import open_layout
+from dwcp_protocol.messages.constants import CLUSTER_VERSION_MIN
+from dwcp_protocol.messages.records import PREVIOUS_RELEASE, old_version_problem
 from dwcp_replica.durable.datadir import DataDirectory
 from dwcp_replica.durable.faults import ForeignDirectory
 from dwcp_replica.durable.version_marker import marked_version, marker_name

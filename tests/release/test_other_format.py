@@ -20,14 +20,14 @@ import pytest
 from click.testing import CliRunner
 
 from dwcp import Client
-from dwcp.directory import parse_files
 from dwcp.errors import BadCluster
-from dwcp.wire.receipt import FIRST_LINE, MAGIC
-from dwcp.wire.records import OTHER_FORMAT
 from dwcp_cli.examples import EXAMPLES, walk
 from dwcp_cli.group import dwcp
-from dwcp_operator.backups.encryption import decrypt, encrypt, read_key
-from dwcp_runtime.wire.backup import BackupHead, framed, parts_of
+from dwcp_maintenance.backups.encryption import decrypt, encrypt, read_key
+from dwcp_protocol.cluster.backup import BackupHead, framed, parts_of
+from dwcp_protocol.messages.receipt import FIRST_LINE, MAGIC
+from dwcp_protocol.messages.records import OTHER_FORMAT
+from dwcp_runtime.files.client_directory import parse_files
 from support.cli.local import QUICKSTART, Local, local_cluster
 from support.replica.ports import free_port
 from support.stored_data import (

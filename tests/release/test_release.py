@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import pytest
 
-from dwcp.extras import SERVER_EXTRA_MISSING
+from dwcp_cli.extras import SERVER_EXTRA_MISSING
 from support.replica.ports import free_port
 from support.venvs import install, run_in
 from tools import release
@@ -23,7 +23,7 @@ SHIPPED = {path.parts[-3] for path in release.ROOT.glob("*/dwcp*/__init__.py")}
 CHANGELOG = "# Changelog\n\n## Unreleased\n{}\n## 0.2.0\n\n- A [page](a).\n\n## 0.1.0\n\n- Old.\n"
 FETCH = """
 import asyncio, sys
-from dwcp.net.http import http_session
+from dwcp_runtime.net.http import http_session
 
 async def fetch():
     async with http_session() as session, session.get(sys.argv[1]) as response:

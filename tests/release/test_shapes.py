@@ -5,8 +5,8 @@ from typing import get_args
 
 import pytest
 
-from dwcp.wire import operations, records
-from dwcp.wire.constants import CLUSTER_VERSION, CLUSTER_VERSION_MIN
+from dwcp_protocol.messages import operations, records
+from dwcp_protocol.messages.constants import CLUSTER_VERSION, CLUSTER_VERSION_MIN
 from support import compatibility, shapes
 from support.compatibility import parse
 from support.freeze import FROZEN

@@ -17,20 +17,20 @@ import pytest
 from click.testing import CliRunner
 
 from dwcp import Client, ClientRights
-from dwcp.directory import read_directory, verified_genesis
-from dwcp.identity import Ed25519Verifier
-from dwcp.wire.constants import CLUSTER_VERSION
-from dwcp.wire.signing import ZERO_HASH
-from dwcp.wire.sites import SitesOrder, founding_record, sites_of
 from dwcp_cli.group import dwcp
 from dwcp_gateway.auth.account_store import read_accounts
 from dwcp_gateway.auth.passwords import matches
-from dwcp_operator.backups.catalog import Catalog
-from dwcp_operator.backups.chain_tip import TipFile
-from dwcp_operator.backups.encryption import read_key
-from dwcp_operator.backups.storage import DirectoryStorage
+from dwcp_maintenance.backups.catalog import Catalog
+from dwcp_maintenance.backups.chain_tip import TipFile
+from dwcp_maintenance.backups.encryption import read_key
+from dwcp_maintenance.backups.storage import DirectoryStorage
 from dwcp_operator.local.layout import open_layout
-from dwcp_runtime.wire.site_rules import approvals_problem, list_problem
+from dwcp_protocol.cluster.site_rules import approvals_problem, list_problem
+from dwcp_protocol.messages.constants import CLUSTER_VERSION
+from dwcp_protocol.messages.signing import ZERO_HASH
+from dwcp_protocol.messages.sites import SitesOrder, founding_record, sites_of
+from dwcp_runtime.files.client_directory import read_directory, verified_genesis
+from dwcp_runtime.identity import Ed25519Verifier
 from support.cli.local import Local, local_cluster
 from support.freeze import FROZEN
 from support.stored_data import (

@@ -21,7 +21,7 @@ import psutil
 import pytest
 import yaml
 
-from dwcp.wire.constants import CLUSTER_VERSION
+from dwcp_protocol.messages.constants import CLUSTER_VERSION
 from support import pinned_numbers
 from support.cli.local import QUICKSTART, Local, left_running, local_cluster
 from support.cli.sites import NAMES, Site, Sites, agree, local_sites, policy_of, with_documents
@@ -33,9 +33,15 @@ from tools.commands import ROOT, run
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
+
+def python_path_of(checkout: Path) -> str:
+    """The folders that hold a checkout's packages. They differ between releases."""
+    folders = {module.parents[1] for module in checkout.glob("*/dwcp*/__init__.py")}
+    return ":".join(map(str, sorted(folders)))
+
+
 NEW_VERSION = CLUSTER_VERSION + 1
-FOLDERS = ("cli", "client", "gateway", "operator", "replica", "runtime")
-WORKING_TREE = ":".join(str(ROOT / name) for name in FOLDERS)
+WORKING_TREE = python_path_of(ROOT)
 WRITER = """
 import asyncio, json, sys, time
 from collections import Counter
@@ -100,9 +106,9 @@ def name_version(folder: Path, version: str) -> None:
 
 def checked_out(commit: str, folder: Path) -> str:
     """The PYTHONPATH of a commit, which calls itself version 0.0.1."""
-    check_out(commit, folder, *FOLDERS)
-    name_version(folder / FOLDERS[0], "0.0.1")
-    return ":".join(str(folder / name) for name in FOLDERS)
+    check_out(commit, folder)
+    name_version(folder / "cli", "0.0.1")
+    return python_path_of(folder)
 
 
 @pytest.fixture
@@ -120,7 +126,8 @@ def previous(tmp_path_factory: pytest.TempPathFactory) -> str:
 def newer(tmp_path_factory: pytest.TempPathFactory) -> str:
     """The PYTHONPATH of the working tree with new fields and the next cluster version."""
     folder = tmp_path_factory.mktemp("newer")
-    records = shutil.copytree(ROOT / "client/dwcp", folder / "dwcp") / "wire/records.py"
+    protocol = shutil.copytree(ROOT / "protocol/dwcp_protocol", folder / "dwcp_protocol")
+    records = protocol / "messages/records.py"
     records.write_text(with_new_setting(records.read_text()))
     constants = records.with_name("constants.py")
     constants.write_text(with_next_version(constants.read_text()))
@@ -292,7 +299,8 @@ def test_a_cluster_with_another_format_is_refused_and_left_as_it_is(
 ) -> None:
     old = Local(cluster.root)
     folder = tmp_path_factory.mktemp("other")
-    constants = shutil.copytree(ROOT / "client/dwcp", folder / "dwcp") / "wire/constants.py"
+    protocol = shutil.copytree(ROOT / "protocol/dwcp_protocol", folder / "dwcp_protocol")
+    constants = protocol / "messages/constants.py"
     constants.write_text(
         constants.read_text().replace("STATE_FORMAT: Final =", "STATE_FORMAT = 1 +")
     )

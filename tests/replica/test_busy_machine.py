@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from dwcp.client import Client
-from dwcp.wire.records import ModePolicy, Protocol, Settings
+from dwcp_protocol.messages.records import ModePolicy, Protocol, Settings
 from support.cli.full_load import FullLoad, busy_processors
 from support.replica.harness import Http, Operator, Processes, Tasks
 from support.speed import record_speed

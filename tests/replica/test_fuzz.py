@@ -14,10 +14,13 @@ import msgspec
 import pytest
 
 import dwcp
+import dwcp_maintenance
 import dwcp_operator
+import dwcp_protocol
 import dwcp_replica
-from dwcp.net.connection import Incoming
-from dwcp.wire.decoders import decoder_of
+import dwcp_runtime
+from dwcp.connections.connection import Incoming
+from dwcp_protocol.messages.decoders import decoder_of
 from support.factor import FACTOR, scaled
 from support.replica.mutations import Tally, mutated
 from support.replica.strangers import targets
@@ -82,7 +85,14 @@ def decoders() -> dict[str, Callable[[bytes], Any]]:
     """Every module-level decoder, by name."""
     made_by = decoder_of(int).__qualname__
     by_name = {}
-    for package in (dwcp, dwcp_replica, dwcp_operator):
+    for package in (
+        dwcp,
+        dwcp_protocol,
+        dwcp_runtime,
+        dwcp_replica,
+        dwcp_maintenance,
+        dwcp_operator,
+    ):
         for module in pkgutil.walk_packages(package.__path__, package.__name__ + "."):
             if module.name.endswith("__main__"):
                 continue

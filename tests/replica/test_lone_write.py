@@ -19,8 +19,8 @@ import aiohttp
 import msgspec
 import pytest
 
-from dwcp.wire.envelope import Reply
-from dwcp.wire.records import Protocol, Settings
+from dwcp_protocol.messages.envelope import Reply
+from dwcp_protocol.messages.records import Protocol, Settings
 from dwcp_replica.api import connect
 from dwcp_replica.limits import NodeLimits
 from dwcp_sim.page import between, rewritten

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from dwcp_replica.__main__ import main
-from dwcp_runtime.event_loop import on_loop_error
+from dwcp_runtime.server.event_loop import on_loop_error
 from support.replica.harness import Place
 
 

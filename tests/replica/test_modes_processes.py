@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from dwcp.client import Client
-from dwcp.wire.records import ModePolicy, Settings
+from dwcp_protocol.messages.records import ModePolicy, Settings
 from support.replica.harness import Http, Operator, Place, Processes, proxied
 from support.wait import until
 

@@ -5,9 +5,15 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from dwcp.wire.chain import Certificate, EntryHeader, VoteSig
-from dwcp_runtime.wire.log import DoubleVote, Entry, batch_digest
-from dwcp_runtime.wire.peer import Entries, PeerMessage, ViewChange, decode_message, encode_message
+from dwcp_protocol.cluster.log import DoubleVote, Entry, batch_digest
+from dwcp_protocol.cluster.peer import (
+    Entries,
+    PeerMessage,
+    ViewChange,
+    decode_message,
+    encode_message,
+)
+from dwcp_protocol.messages.chain import Certificate, EntryHeader, VoteSig
 from support.replica.stalled import GENESIS
 
 HEADER = EntryHeader(0, 1, 1, batch_digest(b""), GENESIS.start_hash, bytes(64))

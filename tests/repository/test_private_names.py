@@ -20,7 +20,7 @@ pytestmark = pytest.mark.lint
 TOOL = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]
 SHIPPED = TOOL["hatch"]["build"]["targets"]["wheel"]["packages"]
 UNAVOIDABLE = {
-    "client/dwcp/net/http.py": {"_create_connection"},
+    "runtime/dwcp_runtime/net/http.py": {"_create_connection"},
     "operator/dwcp_operator/kube/process/kopf_setup.py": {"_spawning", "_handlers"},
 }
 """Each of these raises an error at once if its library changes (docs/design/dependencies.md)."""

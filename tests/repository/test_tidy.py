@@ -181,14 +181,14 @@ def test_only_the_system_module_reads_files_of_the_linux_kernel() -> None:
     kernel = re.compile(r'"/(proc|sys|dev/shm)\b')
     readers = {str(path.relative_to(ROOT)) for path in MODULES if kernel.search(path.read_text())}
     faults = {"tests/packages/dwcp_torture/kube.py", "tests/packages/dwcp_torture/processes.py"}
-    assert readers - faults == {"client/dwcp/system.py"}
+    assert readers - faults == {"runtime/dwcp_runtime/system.py"}
 
 
 def test_http_sessions_follow_no_redirects() -> None:
     """A lying member could send a plain session to any address."""
     plain = re.compile(r"\bClientSession\(|\baiohttp\.request\(")
     openers = [str(path.relative_to(ROOT)) for path in MODULES if plain.search(path.read_text())]
-    assert openers == ["client/dwcp/net/http.py"], "use its `open_session`"
+    assert openers == ["runtime/dwcp_runtime/net/http.py"], "use its `open_session`"
 
 
 def test_there_is_one_way_to_dial() -> None:
@@ -197,11 +197,11 @@ def test_there_is_one_way_to_dial() -> None:
     dialing = re.compile(rf"\b({calls})\(")
     found = {str(path.relative_to(ROOT)) for path in MODULES if dialing.search(path.read_text())}
     assert {path for path in found if not path.startswith("tests/")} == {
-        "client/dwcp/net/dial.py",
-        "client/dwcp/net/resolve.py",
+        "runtime/dwcp_runtime/net/dial.py",
+        "runtime/dwcp_runtime/net/resolve.py",
         "operator/dwcp_operator/local/gateway.py",  # checks a port on the loopback
         "operator/dwcp_operator/local/ports.py",  # reserves a port on the loopback
-        "runtime/dwcp_runtime/event_loop.py",  # implements create_connection
+        "runtime/dwcp_runtime/server/event_loop.py",  # implements create_connection
         "runtime/dwcp_runtime/startup_probe.py",  # checks its own container
     }
 

@@ -8,8 +8,9 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer as Server
 
-from dwcp_runtime import readiness, startup_probe
-from dwcp_runtime.readiness import KubeletProbes
+from dwcp_runtime import startup_probe
+from dwcp_runtime.server import readiness
+from dwcp_runtime.server.readiness import KubeletProbes
 
 
 async def never() -> str | None:

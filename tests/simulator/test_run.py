@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from dwcp.wire.records import Protocol
+from dwcp_protocol.messages.records import Protocol
 from dwcp_replica.consensus.coverage import REACHED
 from dwcp_sim.bugs.bug_hunt import Setting
 from dwcp_sim.faults import (

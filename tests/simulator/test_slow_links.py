@@ -9,13 +9,13 @@ from dataclasses import replace
 import msgspec
 import pytest
 
-from dwcp.wire.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
-from dwcp.wire.operations import OpenSession, Operation, PutRequest
-from dwcp.wire.records import Protocol
+from dwcp_protocol.cluster.peer import Bodies
+from dwcp_protocol.messages.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
+from dwcp_protocol.messages.operations import OpenSession, Operation, PutRequest
+from dwcp_protocol.messages.records import Protocol
 from dwcp_replica.consensus.effects import EVERYONE, Outbound, Submit
 from dwcp_replica.consensus.state.timers import TIMEOUT_MS_MAX, TRANSFER_MS_MAX
 from dwcp_replica.store.limits import StoreLimits
-from dwcp_runtime.wire.peer import Bodies
 from dwcp_sim.run import Simulation
 from dwcp_sim.scenario import fault_free
 from dwcp_sim.world import limits

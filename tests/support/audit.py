@@ -9,20 +9,26 @@ from typing import Any
 from click.testing import CliRunner, Result
 from msgspec.structs import replace
 
-from dwcp.trust_sources import verified_chain
-from dwcp.wire.audit import (
+from dwcp.proofs.trust_sources import verified_chain
+from dwcp_cli.group import dwcp
+from dwcp_maintenance.audit.location import Location
+from dwcp_protocol.cluster.log import decode_batch
+from dwcp_protocol.messages.audit import (
     Archive,
     ArchiveCommitRequest,
     ArchivePrepareRequest,
 )
-from dwcp.wire.envelope import Envelope, Reply, decode_body, decode_results, reply_signing_bytes
-from dwcp.wire.operations import Operation
-from dwcp.wire.receipt import make_receipt
-from dwcp.wire.records import Member, scope_of
-from dwcp_cli.group import dwcp
-from dwcp_operator.audit.location import Location
+from dwcp_protocol.messages.envelope import (
+    Envelope,
+    Reply,
+    decode_body,
+    decode_results,
+    reply_signing_bytes,
+)
+from dwcp_protocol.messages.operations import Operation
+from dwcp_protocol.messages.receipt import make_receipt
+from dwcp_protocol.messages.records import Member, scope_of
 from dwcp_replica.store.store import Outcome
-from dwcp_runtime.wire.log import decode_batch
 from support.backups.ledger import Ledger
 from support.client.members import signer
 

@@ -6,9 +6,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from dwcp.wire.epoch_chain import successor
-from dwcp.wire.records import ClientIdentity, EpochRecord
-from dwcp.wire.rights import ClientRights
+from dwcp_protocol.messages.epoch_chain import successor
+from dwcp_protocol.messages.records import ClientIdentity, EpochRecord
+from dwcp_protocol.messages.rights import ClientRights
 
 
 def read_write(*prefixes: str) -> ClientRights:

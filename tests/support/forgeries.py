@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from dwcp.wire import forged_answer
-from dwcp.wire.claims import AnswerClaim, digests_signing_bytes
-from dwcp.wire.forged_answer import ForgedAnswer
-from dwcp.wire.records import EpochRecord, scope_of
-from dwcp.wire.signing import Signer, digest
+from dwcp_protocol.messages import forged_answer
+from dwcp_protocol.messages.claims import AnswerClaim, digests_signing_bytes
+from dwcp_protocol.messages.forged_answer import ForgedAnswer
+from dwcp_protocol.messages.records import EpochRecord, scope_of
+from dwcp_protocol.messages.signing import Signer, digest
 
 INDEX = 7
 

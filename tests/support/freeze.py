@@ -15,7 +15,7 @@ from typing import Final
 
 import click
 
-from dwcp.wire.constants import CLUSTER_VERSION
+from dwcp_protocol.messages.constants import CLUSTER_VERSION
 from support import pinned_numbers, shapes, stored_data
 from support.logs import images, log
 from support.logs.scenarios import SCENARIOS, random_log

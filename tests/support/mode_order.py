@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from dwcp.wire.records import EpochRecord, ModePolicy, Protocol, scope_of
-from dwcp.wire.signing import Signer
-from dwcp_runtime.wire.switch import AdminOrder
+from dwcp_protocol.cluster.switch import AdminOrder
+from dwcp_protocol.messages.records import EpochRecord, ModePolicy, Protocol, scope_of
+from dwcp_protocol.messages.signing import Signer
 from dwcp_sim.clients.admin import NEVER_MS
 
 

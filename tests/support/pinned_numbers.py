@@ -10,8 +10,8 @@ import json
 from pathlib import Path
 from typing import Final
 
-from dwcp.wire import constants
-from dwcp.wire.quorum import SIZES
+from dwcp_protocol.messages import constants
+from dwcp_protocol.messages.quorum import SIZES
 
 FOLDER: Final = Path(__file__).parents[1] / "release" / "numbers"
 

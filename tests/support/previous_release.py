@@ -6,7 +6,7 @@ import tomllib
 from pathlib import Path
 from typing import NamedTuple
 
-from dwcp.wire.constants import CLUSTER_VERSION_MIN
+from dwcp_protocol.messages.constants import CLUSTER_VERSION_MIN
 from support.freeze import FROZEN
 from tools.commands import run
 

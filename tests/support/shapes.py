@@ -17,15 +17,15 @@ from typing import Any, Final, get_args
 
 from msgspec import NODEFAULT, Struct, inspect, structs
 
-from dwcp.wire.codes import Code
-from dwcp.wire.constants import CLUSTER_VERSION, CLUSTER_VERSION_MIN
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.constants import CLUSTER_VERSION, CLUSTER_VERSION_MIN
 from support import compatibility, shared_words, signed_bytes
 
 FOLDER: Final = Path(__file__).parents[1] / "release/shapes"
 _PACKAGES: Final = (
-    "dwcp.wire",
-    "dwcp.crdt",
-    "dwcp_runtime.wire",
+    "dwcp_protocol.messages",
+    "dwcp_protocol.crdt",
+    "dwcp_protocol.cluster",
     "dwcp_replica.store",
     "dwcp_replica.durable",
     "dwcp_replica.net",
@@ -33,12 +33,12 @@ _PACKAGES: Final = (
 """Their structs and unions of structs are described, with all that these contain."""
 _ONLY_IN_MEMORY: Final = frozenset({"Outcome", "Refusal"})
 _ELSEWHERE: Final = (
-    "dwcp.net.connection:Incoming",
+    "dwcp.connections.connection:Incoming",
     "dwcp_gateway.auth.accounts:Accounts",
     "dwcp_gateway.migrate.follower:Position",
     "dwcp_gateway.migrate.roles:LeaderRecord",
     "dwcp_gateway.migrate.server:MigrationStatus",
-    "dwcp_operator.backups.chain_tip:ChainTip",
+    "dwcp_maintenance.backups.chain_tip:ChainTip",
     "dwcp_operator.kube.moves:_Move",
     "dwcp_operator.local.layout:ClusterFile",
     "dwcp_operator.local.layout:SupervisorFile",
@@ -47,8 +47,8 @@ _ELSEWHERE: Final = (
     "dwcp_replica.diagnostics.evidence:_Exported",
 )
 _WITH_WORDS: Final = (
-    "dwcp.net.connection",
-    "dwcp.net.deltas",
+    "dwcp.connections.connection",
+    "dwcp_runtime.net.deltas",
     "dwcp_gateway.migrate.follower",
     "dwcp_gateway.migrate.roles",
     "dwcp_gateway.migrate.stores",
@@ -61,7 +61,7 @@ _WITH_WORDS: Final = (
     "dwcp_replica.consensus.modes.decide",
     "dwcp_replica.diagnostics.evidence",
     "dwcp_replica.node.results_file",
-    "dwcp_runtime.probe_settings",
+    "dwcp_runtime.server.probe_settings",
 )
 """Other releases rely on the constants of these modules, as on those of the packages."""
 _OPTIONS: Final = ("array_like", "omit_defaults", "forbid_unknown_fields", "tag_field", "tag")
@@ -159,7 +159,11 @@ def _words() -> str:
 
 
 def _signed() -> list[tuple[str, str]]:
-    modules = (module for module in _modules() if {"wire", "net"} & {*module.__name__.split(".")})
+    modules = (
+        module
+        for module in _modules()
+        if {"messages", "cluster", "net"} & {*module.__name__.split(".")}
+    )
     return sorted(result for module in modules for result in signed_bytes.results(module))
 
 

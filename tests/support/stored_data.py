@@ -13,13 +13,13 @@ from typing import Final
 import msgspec
 
 from dwcp import Client, DocumentSettings, Key, Put, StrategyRule
-from dwcp.driver import driver_of
-from dwcp.wire.accounts import AccountsResponse, AccountsSetRequest
-from dwcp.wire.constants import STATE_FORMAT
-from dwcp.wire.operations import Grant
-from dwcp.wire.records import decode_genesis, start_hash
+from dwcp.driver.driver import driver_of
 from dwcp_gateway.auth.accounts import Accounts
 from dwcp_gateway.auth.passwords import hash_password
+from dwcp_protocol.messages.accounts import AccountsResponse, AccountsSetRequest
+from dwcp_protocol.messages.constants import STATE_FORMAT
+from dwcp_protocol.messages.operations import Grant
+from dwcp_protocol.messages.records import decode_genesis, start_hash
 from support import operator_formats
 from support.cli.local import QUICKSTART, Local, local_cluster
 from support.cli.sites import NAMES, agree, local_sites, policy_of, with_documents

@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 from dwcp import Client, SyncClient
-from dwcp.driver import driver_of
-from dwcp.wire.accusation import Accusation
+from dwcp.driver.driver import driver_of
 from dwcp_operator.local import control
 from dwcp_operator.local.prepare import prepare
 from dwcp_operator.resource.manifest import load_manifest
+from dwcp_protocol.messages.accusation import Accusation
 from dwcp_torture.lies import bait_for
 from dwcp_torture.supervisor import let_lie, with_faults
 from support.cli.local import MANIFEST, QUICKSTART, Local, local_cluster

@@ -19,7 +19,6 @@ import pytest
 from dwcp import Client
 from dwcp._session import reads
 from dwcp._session.reply_checker import SettledRequests
-from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp_gateway.grpc.rpc import RpcServer
 from dwcp_gateway.http.server import JsonServer
 from dwcp_replica.consensus.replica import Replica
@@ -29,6 +28,7 @@ from dwcp_replica.net.links import LinkMonitor
 from dwcp_replica.node.engine.phase_timer import PhaseTimer
 from dwcp_replica.store.comparison import StateComparison
 from dwcp_replica.store.store import Store
+from dwcp_runtime.identity import Ed25519Signer, Ed25519Verifier
 from support.client.inside import task_count
 from support.gateway.grpc_client import WatchStream
 from support.gateway.harness import running

@@ -15,9 +15,9 @@ import pytest
 from opentelemetry.proto.trace.v1.trace_pb2 import Span
 
 from dwcp.sync import SyncClient
-from dwcp.wire.hello import ServerHello
 from dwcp_gateway.proto.rpc_pb2 import PutRequest
 from dwcp_operator.kube.objects import gateway, pod
+from dwcp_protocol.messages.hello import ServerHello
 from support.collector import Collector, collecting
 from support.kube.subjects import subject
 from support.replica.ports import free_port

@@ -15,8 +15,8 @@ from click.testing import CliRunner
 
 from dwcp import Client, Key, Put
 from dwcp_cli.group import dwcp
-from dwcp_operator.audit.archiver import Archiver
-from dwcp_operator.audit.location import Location
+from dwcp_maintenance.audit.archiver import Archiver
+from dwcp_maintenance.audit.location import Location
 from dwcp_operator.resource.cluster import API_VERSION, KIND, DWCPCluster
 from dwcp_torture import local
 from dwcp_torture.schedule import Fault, Schedule, Tally

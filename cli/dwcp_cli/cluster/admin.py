@@ -16,9 +16,6 @@ from pathlib import Path
 import click
 import msgspec
 
-from dwcp.trusted_history import TrustedHistory
-from dwcp.wire.epoch_chain import anchor_file
-from dwcp.wire.records import NO_ADMIN, EpochRecord
 from dwcp_cli.cluster import clients, members
 from dwcp_cli.common.exit_codes import EXIT_REFUSED, exit_on_admin_errors, fail
 from dwcp_cli.common.options import data_option
@@ -30,8 +27,11 @@ from dwcp_cli.common.trust import (
     conclude,
     refute,
 )
-from dwcp_operator.admin.directory import admin_key_of, load_chain, load_genesis
-from dwcp_operator.admin.epochs import newest_chain
+from dwcp_maintenance.admin.directory import admin_key_of, load_chain, load_genesis
+from dwcp_maintenance.admin.epochs import newest_chain
+from dwcp_protocol.messages.epoch_chain import anchor_file
+from dwcp_protocol.messages.records import NO_ADMIN, EpochRecord
+from dwcp_protocol.trusted_history import TrustedHistory
 
 _SITES_ADVICE = (
     "Get the current records from your own site with `dwcp admin client export`. Clients and "

@@ -21,7 +21,6 @@ import click
 
 from dwcp.client import Client
 from dwcp.errors import DWCPError
-from dwcp.wire.audit import ARCHIVE_ID_BYTES, Archive
 from dwcp_cli.cluster.audit import (
     EXIT_HELP,
     VOUCHER_OPTIONS,
@@ -34,17 +33,18 @@ from dwcp_cli.common.output import row_text, show, table, warn
 from dwcp_cli.common.progress import progress
 from dwcp_cli.common.trust import conclude
 from dwcp_cli.data.keys import Source, options, with_client
-from dwcp_operator.audit import report
-from dwcp_operator.audit.archiver import Archiver, find_archives, forget_archive
-from dwcp_operator.audit.filter import Filter
-from dwcp_operator.audit.history import History
-from dwcp_operator.audit.location import ArchiveError, Location
-from dwcp_operator.backups.catalog import time_text
-from dwcp_operator.backups.encryption import read_key
-from dwcp_operator.backups.errors import BackupError
-from dwcp_operator.backups.runs import repeat, save_failure, save_result
-from dwcp_operator.backups.storage import is_bucket, open_storage
-from dwcp_runtime.gitignore import GITIGNORE, ignore_archive
+from dwcp_maintenance.audit import report
+from dwcp_maintenance.audit.archiver import Archiver, find_archives, forget_archive
+from dwcp_maintenance.audit.filter import Filter
+from dwcp_maintenance.audit.history import History
+from dwcp_maintenance.audit.location import ArchiveError, Location
+from dwcp_maintenance.backups.catalog import time_text
+from dwcp_maintenance.backups.encryption import read_key
+from dwcp_maintenance.backups.errors import BackupError
+from dwcp_maintenance.backups.runs import repeat, save_failure, save_result
+from dwcp_maintenance.backups.storage import is_bucket, open_storage
+from dwcp_protocol.messages.audit import ARCHIVE_ID_BYTES, Archive
+from dwcp_runtime.files.gitignore import GITIGNORE, ignore_archive
 
 
 @click.group()

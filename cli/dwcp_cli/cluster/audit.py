@@ -25,11 +25,8 @@ from typing import Any, Final
 import click
 import msgspec
 
-from dwcp.directory import verified_genesis
 from dwcp.errors import BadCluster
-from dwcp.trust_sources import load_history, verified_chain
-from dwcp.trusted_history import RefutedError
-from dwcp.wire.audit import TrailPage
+from dwcp.proofs.trust_sources import load_history, verified_chain
 from dwcp_cli.common.exit_codes import EXIT_NO_CLUSTER, EXIT_REFUSED, exit_on, exit_on_os_errors
 from dwcp_cli.common.options import KEY_FILE, SOURCE, Duration, stacked, timeout_option
 from dwcp_cli.common.output import RESULT, cell_text, output_format, serialize, show, warn
@@ -43,13 +40,16 @@ from dwcp_cli.common.trust import (
     refute,
 )
 from dwcp_cli.data.keys import Source, with_client
-from dwcp_operator.audit import report
-from dwcp_operator.audit.filter import Filter
-from dwcp_operator.audit.history import History, Spool
-from dwcp_operator.audit.location import ArchiveError, Location
-from dwcp_operator.audit.report import COLUMNS, Fields
-from dwcp_operator.backups.encryption import read_key
-from dwcp_operator.backups.errors import BackupError
+from dwcp_maintenance.audit import report
+from dwcp_maintenance.audit.filter import Filter
+from dwcp_maintenance.audit.history import History, Spool
+from dwcp_maintenance.audit.location import ArchiveError, Location
+from dwcp_maintenance.audit.report import COLUMNS, Fields
+from dwcp_maintenance.backups.encryption import read_key
+from dwcp_maintenance.backups.errors import BackupError
+from dwcp_protocol.messages.audit import TrailPage
+from dwcp_protocol.trusted_history import RefutedError
+from dwcp_runtime.files.client_directory import verified_genesis
 
 EXIT_HELP: Final = f"{VERDICT_HELP} 4 or 5: the members did not answer."
 VOUCHER_OPTIONS: Final = stacked(

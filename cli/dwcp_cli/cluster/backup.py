@@ -30,7 +30,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from dwcp.errors import BadCluster
-from dwcp.trust_sources import load_history
+from dwcp.proofs.trust_sources import load_history
 from dwcp_cli.cluster.lifecycle import OLD_EXPORTS_WARNING, print_new_genesis, up
 from dwcp_cli.common.exit_codes import (
     EXIT_BAD_INPUT,
@@ -64,31 +64,31 @@ from dwcp_cli.common.trust import (
     load_trusted,
 )
 from dwcp_cli.servers.gateway import HostPort
-from dwcp_operator.admin.errors import AdminError
-from dwcp_operator.backups import encryption
-from dwcp_operator.backups.catalog import Catalog, time_text
-from dwcp_operator.backups.download import NotTakenError
-from dwcp_operator.backups.errors import (
+from dwcp_maintenance.admin.errors import AdminError
+from dwcp_maintenance.backups import encryption
+from dwcp_maintenance.backups.catalog import Catalog, time_text
+from dwcp_maintenance.backups.download import NotTakenError
+from dwcp_maintenance.backups.errors import (
     ETCD_SNAPSHOT_ADVICE,
     BackupError,
     RefutedBackupError,
 )
-from dwcp_operator.backups.runs import (
+from dwcp_maintenance.backups.runs import (
     TimeLimitError,
     repeat,
     save_failure,
     save_result,
     time_limited,
 )
-from dwcp_operator.backups.storage import is_bucket, open_storage
-from dwcp_runtime.addresses import join_address
-from dwcp_runtime.gitignore import ignore_backups
-from dwcp_runtime.large_files import scratch_directory
-from dwcp_runtime.os_errors import explain
+from dwcp_maintenance.backups.storage import is_bucket, open_storage
+from dwcp_runtime.files.gitignore import ignore_backups
+from dwcp_runtime.files.large_files import scratch_directory
+from dwcp_runtime.net.addresses import join_address
 from dwcp_runtime.progress import OnProgress, Progress
+from dwcp_runtime.text.os_errors import explain
 
 if TYPE_CHECKING:
-    from dwcp_operator.backups.replay import Verified
+    from dwcp_maintenance.backups.replay import Verified
 
 _FILE: Final = click.Path(path_type=Path, dir_okay=False)
 _TRUST_ADVICE: Final = (
@@ -123,7 +123,7 @@ def backup() -> None:
 @click.argument("file", type=_FILE)
 def keygen(file: Path) -> None:
     """Write a new encryption key to FILE, and add FILE to the .gitignore in the same folder."""
-    from dwcp_runtime.gitignore import ignore_key_file
+    from dwcp_runtime.files.gitignore import ignore_key_file
 
     with exit_on(EXIT_REFUSED, BackupError, OSError):
         encryption.write_key(file)
@@ -208,9 +208,9 @@ def create(
     timeout_s: float | None,
 ) -> None:
     """Take a backup of a cluster, and check it."""
-    from dwcp_operator.backups.attempt import Attempt, BackupPolicy
-    from dwcp_operator.backups.local_deadline import note_interval
-    from dwcp_operator.backups.volumes import ENTRY_S_MAX, Volumes
+    from dwcp_maintenance.backups.attempt import Attempt, BackupPolicy
+    from dwcp_maintenance.backups.volumes import ENTRY_S_MAX, Volumes
+    from dwcp_operator.local.backup_deadline import note_interval
 
     if volumes is None and until is not None:
         raise click.UsageError("--until needs --volumes")
@@ -262,7 +262,7 @@ def create(
 @contextmanager
 def _job_progress() -> Iterator[OnProgress]:
     """Show progress on stderr, and in a Pod also to the operator."""
-    from dwcp_operator.backups.pod_progress import published
+    from dwcp_maintenance.backups.pod_progress import published
 
     with byte_progress() as shown, published(shown) as on_progress:
         yield on_progress
@@ -345,7 +345,12 @@ def verify(
     warning if the cluster's configuration (in --data) has changed since the newest backup. This
     avoids a false alarm right after members are replaced.
     """
-    from dwcp_operator.backups.verification import is_excused, judge_all, judge_recent, verify_all
+    from dwcp_maintenance.backups.verification import (
+        is_excused,
+        judge_all,
+        judge_recent,
+        verify_all,
+    )
 
     trusted = load_trusted(genesis, anchor, data_dir, _TRUST_ADVICE).with_machines(machines)
     with exit_on(EXIT_REFUSED, BackupError, OSError), byte_progress() as on_progress:
@@ -402,7 +407,7 @@ def export(
     SOURCE can also be a stopped member's volume. If you name several sources, the key-value data
     comes from the source with the longest log. Shared documents are merged from all sources.
     """
-    from dwcp_operator.backups.sources import Sources
+    from dwcp_maintenance.backups.sources import Sources
 
     trusted = load_trusted(genesis, anchor, data_dir, _TRUST_ADVICE).with_machines(machines)
     if file.exists():
@@ -462,9 +467,9 @@ def restore(
 
     If the cluster has several clients, the gateway starts only if you use -f or --gateway.
     """
-    from dwcp_operator.backups.local_restore import prepare_restore
-    from dwcp_operator.backups.sources import Sources
+    from dwcp_maintenance.backups.sources import Sources
     from dwcp_operator.local.layout import Layout
+    from dwcp_operator.local.prepare_restore import prepare_restore
     from dwcp_operator.local.up import disable_unsafe_gateway
     from dwcp_operator.resource.manifest import ManifestError, load_manifest
 
@@ -598,16 +603,16 @@ def serve(
     If the only SOURCE is a member's volume, the command serves the volume's pieces, unchecked. If
     the sources are the https URLs of such readers, it makes the backup from their pieces.
     """
-    from dwcp_operator.backups.cluster_version import cluster_version_of
-    from dwcp_operator.backups.server import (
+    from dwcp_maintenance.backups.server import (
         prepare_backup,
         prepare_site_backup,
         serve_backup,
         serve_volume,
         share_backup,
     )
-    from dwcp_operator.backups.sources import Sources
-    from dwcp_runtime.certificates import TlsFiles
+    from dwcp_maintenance.backups.sources import Sources
+    from dwcp_operator.local.backup_version import cluster_version_of
+    from dwcp_runtime.tls.certificates import TlsFiles
 
     with exit_on(EXIT_NO_CLUSTER, BadCluster):
         trusted = load_history(genesis, data_dir=data_dir).with_machines(machines)

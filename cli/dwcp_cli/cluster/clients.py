@@ -19,9 +19,9 @@ from dwcp_cli.common.interrupt import uninterrupted
 from dwcp_cli.common.output import RESULT, say, show, table
 
 if TYPE_CHECKING:
-    from dwcp.wire.records import EpochRecord
     from dwcp_operator.cluster.changes import ClusterChange
     from dwcp_operator.local.layout import Layout
+    from dwcp_protocol.messages.records import EpochRecord
 
 
 @click.group()
@@ -36,9 +36,9 @@ def list_(data_dir: Path) -> None:
     """Print the names, rights and public keys of the current clients."""
     from msgspec.structs import asdict
 
-    from dwcp.rights import prefixes_text
-    from dwcp.wire.sites import rights_in
+    from dwcp.kv.rights import prefixes_text
     from dwcp_operator.local.control import newest_record
+    from dwcp_protocol.messages.sites import rights_in
 
     with local_cluster(data_dir) as layout:
         record = newest_record(layout)
@@ -87,11 +87,11 @@ def add(
     needs `--write machine/`. To edit a shared document, it needs both rights for the key
     `documents/NAME`, where NAME is the document's name.
     """
-    from dwcp.rights import rights_text
-    from dwcp.wire.rights import ClientRights
-    from dwcp.wire.sites import rights_in
+    from dwcp.kv.rights import rights_text
     from dwcp_operator.local.changes import AddClient
     from dwcp_operator.local.control import own_clients
+    from dwcp_protocol.messages.rights import ClientRights
+    from dwcp_protocol.messages.sites import rights_in
 
     wanted = ClientRights(read, write, admin, audit)
     record = _change(data_dir, lambda layout: AddClient(layout, name, wanted), timeout_s)

@@ -35,7 +35,7 @@ from dwcp_cli.common.interrupt import CHANGE_CONTINUES, if_interrupted, uninterr
 from dwcp_cli.common.options import data_option, timeout_option
 from dwcp_cli.common.output import RESULT, cell_text, say, show
 from dwcp_cli.common.progress import byte_progress, progress_line
-from dwcp_runtime.addresses import split_address
+from dwcp_runtime.net.addresses import split_address
 
 if TYPE_CHECKING:
     from dwcp_operator.local.apply import Update
@@ -460,9 +460,9 @@ def _print_event(line: str) -> None:
 
 def print_up(layout: Layout, status: ClusterStatus) -> None:
     """Print the members of a cluster that has started, and its problems."""
-    from dwcp.directory import data_flag
     from dwcp_operator.local.control import printable, waits_for_sites
     from dwcp_operator.status.cluster_status import is_available
+    from dwcp_runtime.files.client_directory import data_flag
 
     if waiting := waits_for_sites(status):
         show(status.manifest(), f"This site is {cell_text(waiting)}")
@@ -484,7 +484,7 @@ def print_up(layout: Layout, status: ClusterStatus) -> None:
 
 def print_new_genesis(data_dir: Path) -> None:
     """Tell the user that the genesis hash that they have kept does not cover future backups."""
-    from dwcp_operator.admin.directory import load_genesis
+    from dwcp_maintenance.admin.directory import load_genesis
 
     with exit_on_admin_errors():
         genesis = load_genesis(data_dir).record.hash()

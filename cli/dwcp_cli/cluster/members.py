@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING, Final, get_args
 
 import click
 
-from dwcp.wire.records import EpochRecord, Mode
 from dwcp_cli.common.exit_codes import EXIT_NO_CLUSTER, EXIT_REFUSED, exit_on
 from dwcp_cli.common.interrupt import CHANGE_CONTINUES, if_interrupted
 from dwcp_cli.common.options import data_option, stacked, timeout_option
 from dwcp_cli.common.output import RESULT, say, show
 from dwcp_cli.common.progress import progress_line
+from dwcp_protocol.messages.records import EpochRecord, Mode
 
 if TYPE_CHECKING:
     from dwcp_operator.cluster.changes import ClusterChange
@@ -147,11 +147,11 @@ def make_record(
 @contextmanager
 def local_cluster(data_dir: Path) -> Iterator[Layout]:
     """Open a local cluster. If a change in the `with` block is refused, exit with the error."""
-    from dwcp.identity import KeyFileError
     from dwcp_operator.local.errors import LocalError, NotADataDirectoryError
     from dwcp_operator.local.layout import open_layout
     from dwcp_operator.local.ports import NoFreePortsError
     from dwcp_operator.resource.manifest import ManifestError
+    from dwcp_runtime.identity import KeyFileError
 
     with exit_on(EXIT_NO_CLUSTER, LocalError, ManifestError):
         layout = open_layout(data_dir).layout

@@ -42,7 +42,7 @@ from dwcp_cli.common.trust import ACCEPT_UNPROVEN, MACHINES, SITE_RECOVERY, exit
 from dwcp_runtime.progress import OnProgress, Progress
 
 if TYPE_CHECKING:
-    from dwcp_operator.backups.replay import Verified
+    from dwcp_maintenance.backups.replay import Verified
     from dwcp_operator.local.layout import Layout
     from dwcp_operator.local.recovery import Request, Stop
     from dwcp_operator.local.site_recovery import SharedBackup, SiteRequest
@@ -121,7 +121,7 @@ def recover(
     stops the site, and writes a backup for the other sites. The second run names the backups of all
     sites. A site without data needs only the second run. A new site also needs --genesis.
     """
-    from dwcp_operator.backups.encryption import read_key
+    from dwcp_maintenance.backups.encryption import read_key
     from dwcp_operator.local import recovery, site_recovery, switch
     from dwcp_operator.local.errors import LocalError
     from dwcp_operator.local.ports import NoFreePortsError
@@ -224,7 +224,7 @@ def _print_shared(line: _ReadingLine, layout: Layout, shared: SharedBackup) -> N
 
 
 def _consents(line: _ReadingLine, verified: Verified, *, yes: bool) -> bool:
-    from dwcp_operator.backups.catalog import time_text
+    from dwcp_maintenance.backups.catalog import time_text
 
     line.close()
     for file in verified.files:

@@ -14,7 +14,7 @@ from typing import Final
 
 import click
 
-from dwcp_runtime.addresses import join_address
+from dwcp_runtime.net.addresses import join_address
 
 PLUGIN_COMMAND: Final = f"{__name__}.plugin"
 """A key in click's `meta`. The kubectl plugin stores a function there that rewrites suggestions."""

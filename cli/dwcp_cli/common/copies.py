@@ -32,7 +32,7 @@ def refuse_copy(data_dir: Path) -> None:
     other = _running_elsewhere(data_dir, cluster)
     if other is None:
         return
-    from dwcp.directory import data_flag
+    from dwcp_runtime.files.client_directory import data_flag
 
     fail(
         EXIT_REFUSED,
@@ -44,8 +44,8 @@ def refuse_copy(data_dir: Path) -> None:
 
 def _has_supervisor(data_dir: Path) -> bool:
     """True if a supervisor runs for this very directory."""
-    from dwcp.system import boot_start
-    from dwcp_runtime.directory_watch import directory_id
+    from dwcp_runtime.files.directory_watch import directory_id
+    from dwcp_runtime.system import boot_start
 
     with suppress(*_UNREADABLE):
         supervisor = json.loads((data_dir / "supervisor.json").read_bytes())

@@ -13,7 +13,7 @@ from typing import Final, NoReturn
 import click
 
 from dwcp_cli.common.advice import completed
-from dwcp_runtime.os_errors import describe, explain
+from dwcp_runtime.text.os_errors import describe, explain
 
 EXIT_REFUSED: Final = 1
 """The cluster refused the request, or a verification failed."""
@@ -64,7 +64,7 @@ def exit_on(code: int, *kinds: type[Exception]) -> Iterator[None]:
 @contextmanager
 def exit_on_admin_errors() -> Iterator[None]:
     """Fail with the matching exit code if the block raises an AdminError."""
-    from dwcp_operator.admin.errors import AdminError, NoAnswerError, NoClusterError
+    from dwcp_maintenance.admin.errors import AdminError, NoAnswerError, NoClusterError
 
     with (
         exit_on(EXIT_REFUSED, AdminError),

@@ -13,7 +13,7 @@ from typing import Any, Final, TypeVar
 import click
 
 from dwcp_cli.common.copies import refuse_copy
-from dwcp_runtime.durations import NUMBER, UNITS_MS, parse_ms
+from dwcp_runtime.text.durations import NUMBER, UNITS_MS, parse_ms
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 

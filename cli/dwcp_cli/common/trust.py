@@ -22,16 +22,16 @@ from typing import Final, NoReturn
 import click
 import msgspec
 
-from dwcp.directory import GENESIS_FILE
 from dwcp.errors import BadCluster
-from dwcp.trust_sources import load_history, with_anchor
-from dwcp.trusted_history import Finding, RefutedError, TrustedHistory, Verdict
-from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.records import decode_genesis
+from dwcp.proofs.trust_sources import load_history, with_anchor
 from dwcp_cli.common.exit_codes import EXIT_NO_CLUSTER, EXIT_REFUSED, EXIT_UNPROVEN, exit_on, fail
 from dwcp_cli.common.options import EXISTING_FILE, stacked
 from dwcp_cli.common.output import output_format, show
-from dwcp_runtime.os_errors import explain
+from dwcp_protocol.messages.epoch_chain import RecordChain
+from dwcp_protocol.messages.records import decode_genesis
+from dwcp_protocol.trusted_history import Finding, RefutedError, TrustedHistory, Verdict
+from dwcp_runtime.files.client_directory import GENESIS_FILE
+from dwcp_runtime.text.os_errors import explain
 
 VERDICT_HELP: Final = (
     "Exit codes: 0 proven; 1 refuted, or the check could not run; 2 wrong usage; 3 your trusted "
@@ -149,7 +149,7 @@ def refute(reason: object) -> NoReturn:
 @contextmanager
 def exit_on_backup_errors() -> Iterator[None]:
     """Exit if the block raises a BackupError. The verdict, if any, sets the exit code."""
-    from dwcp_operator.backups.errors import BackupError, RefutedBackupError, UnprovenBackupError
+    from dwcp_maintenance.backups.errors import BackupError, RefutedBackupError, UnprovenBackupError
 
     try:
         yield

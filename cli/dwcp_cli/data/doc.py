@@ -23,17 +23,17 @@ import msgspec
 
 from dwcp import errors
 from dwcp.client import Client
-from dwcp.crdt import Transaction
-from dwcp.directory import read_directory
 from dwcp.documents.doc import Doc
-from dwcp.documents.errors import DocumentFileBusy
-from dwcp.results import DocumentList
-from dwcp.wire.documents.gossip import sign_read_token
+from dwcp.kv.results import DocumentList
 from dwcp_cli.common.exit_codes import EXIT_NO_CLUSTER, EXIT_REFUSED, exit_on, fail
 from dwcp_cli.common.interrupt import if_interrupted
 from dwcp_cli.common.options import WithNegativeNumbers, data_option, stacked, timeout_option
 from dwcp_cli.common.output import JSON_RESULT, OUTPUT, RESULT, cell_text, show, warn
 from dwcp_cli.data.keys import until_the_reader_leaves
+from dwcp_protocol.crdt import Transaction
+from dwcp_protocol.messages.documents.gossip import sign_read_token
+from dwcp_runtime.documents.errors import DocumentFileBusy
+from dwcp_runtime.files.client_directory import read_directory
 
 EXIT_LOCAL: Final = 6
 EPILOG: Final = (

@@ -20,10 +20,10 @@ from typing import Annotated, Any, BinaryIO, Final, NamedTuple
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
-from dwcp.driver import GROUP_BYTES_MAX
-from dwcp.rights import keys_text
-from dwcp.wire.constants import MAX_ENVELOPE_BYTES, MAX_KEY_BYTES
-from dwcp.wire.operations import Int64, PutRequest
+from dwcp.driver.driver import GROUP_BYTES_MAX
+from dwcp.kv.rights import keys_text
+from dwcp_protocol.messages.constants import MAX_ENVELOPE_BYTES, MAX_KEY_BYTES
+from dwcp_protocol.messages.operations import Int64, PutRequest
 from dwcp_runtime.progress import OnProgress, Progress
 
 ENTRY_BYTES_MAX: Final = 3 * MAX_ENVELOPE_BYTES

@@ -24,19 +24,19 @@ from msgspec.structs import replace
 
 from dwcp import errors
 from dwcp.client import Client, client_of
-from dwcp.directory import ClientFiles, read_directory
-from dwcp.driver import driver_of
-from dwcp.keys import prefix_end
-from dwcp.results import DeleteResult, Header, PutResult, RangeResult, TxnResult
-from dwcp.rights import rights_text
-from dwcp.wire.operations import KeyValue, PageRequest, PageResponse
-from dwcp.wire.reasons import Reason
+from dwcp.driver.driver import driver_of
+from dwcp.kv.results import DeleteResult, Header, PutResult, RangeResult, TxnResult
+from dwcp.kv.rights import rights_text
 from dwcp_cli.common.exit_codes import EXIT_NO_ANSWER, EXIT_NO_CLUSTER, EXIT_REFUSED, fail
 from dwcp_cli.common.interrupt import if_interrupted
 from dwcp_cli.common.options import SOURCE, WithNegativeNumbers, stacked, timeout_option
 from dwcp_cli.common.output import RESULT, output_format, show, show_list
 from dwcp_cli.common.progress import progress
-from dwcp_runtime.files import replacing
+from dwcp_protocol.keys import prefix_end
+from dwcp_protocol.messages.operations import KeyValue, PageRequest, PageResponse
+from dwcp_protocol.messages.reasons import Reason
+from dwcp_runtime.files.atomic import replacing
+from dwcp_runtime.files.client_directory import ClientFiles, read_directory
 
 EXIT_INDETERMINATE: Final = 5
 EXIT_HELP: Final = (

@@ -18,8 +18,7 @@ from typing import BinaryIO, Final
 import click
 
 from dwcp.client import Client
-from dwcp.rights import keys_text
-from dwcp.wire.operations import KeyChange
+from dwcp.kv.rights import keys_text
 from dwcp_cli.common.exit_codes import EXIT_BAD_INPUT, EXIT_REFUSED, exit_on, fail
 from dwcp_cli.common.interrupt import if_interrupted
 from dwcp_cli.common.options import SOURCE, timeout_option
@@ -28,11 +27,12 @@ from dwcp_cli.common.progress import byte_progress, progress
 from dwcp_cli.data.export_reader import BadExportError, ExportReader
 from dwcp_cli.data.keys import Source, with_client
 from dwcp_cli.data.undo import EXIT_KEYS_LEFT, print_data, print_summary, printing_after_writes
-from dwcp_operator.undo.apply import Undo
-from dwcp_operator.undo.errors import UndoError
-from dwcp_operator.undo.plan import LEFT_ALONE, Plan, State, temporary_plan
-from dwcp_operator.undo.room import require_room
-from dwcp_operator.undo.sources import WithClient
+from dwcp_maintenance.undo.apply import Undo
+from dwcp_maintenance.undo.errors import UndoError
+from dwcp_maintenance.undo.plan import LEFT_ALONE, Plan, State, temporary_plan
+from dwcp_maintenance.undo.room import require_room
+from dwcp_maintenance.undo.sources import WithClient
+from dwcp_protocol.messages.operations import KeyChange
 
 EXIT_HELP: Final = (
     "Exit codes: 0 done; 1 refused; 2 wrong usage or a bad file; 3 no cluster in DIR; 4 or 5 no "

@@ -9,14 +9,14 @@ from typing import Final
 import click
 
 from dwcp import errors
+from dwcp.api.lease import SAFE_SHARE
 from dwcp.client import Client
-from dwcp.lease import SAFE_SHARE
 from dwcp.recipes.lock import TTL_S, Lock
 from dwcp_cli.common.exit_codes import print_error
 from dwcp_cli.common.options import Duration
 from dwcp_cli.common.output import show
 from dwcp_cli.data.keys import Source, options, with_client
-from dwcp_runtime.lock_holder import CommandStartError, LockHolder
+from dwcp_cli.data.lock_holder import CommandStartError, LockHolder
 
 EXIT_NOT_ACQUIRED: Final = 6
 EXIT_LOST: Final = 7

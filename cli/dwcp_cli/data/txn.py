@@ -11,7 +11,6 @@ from typing import Any, BinaryIO, Final
 
 import click
 
-from dwcp.wire.operations import DeleteRangeResponse, PutResponse, RangeResponse, TxnResult
 from dwcp_cli.common.exit_codes import EXIT_BAD_INPUT, exit_on
 from dwcp_cli.common.interrupt import if_interrupted
 from dwcp_cli.common.output import output_format
@@ -26,6 +25,12 @@ from dwcp_cli.data.keys import (
     write,
 )
 from dwcp_cli.data.txn_syntax import SECTIONS, TxnSyntaxError, parse
+from dwcp_protocol.messages.operations import (
+    DeleteRangeResponse,
+    PutResponse,
+    RangeResponse,
+    TxnResult,
+)
 
 INPUT_BYTES_MAX: Final = 8 * 1024 * 1024
 """This is enough for the largest allowed request, even if each of its bytes is escaped."""

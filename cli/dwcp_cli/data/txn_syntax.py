@@ -21,8 +21,10 @@ from typing import Any, Final
 
 import click
 
-from dwcp.keys import key_range
-from dwcp.wire.operations import (
+from dwcp_cli.common.options import WithNegativeNumbers, stacked
+from dwcp_cli.data.keys import LEASE_ID
+from dwcp_protocol.keys import key_range
+from dwcp_protocol.messages.operations import (
     Compare,
     DeleteRangeRequest,
     PutRequest,
@@ -30,8 +32,6 @@ from dwcp.wire.operations import (
     TxnOperation,
     TxnRequest,
 )
-from dwcp_cli.common.options import WithNegativeNumbers, stacked
-from dwcp_cli.data.keys import LEASE_ID
 
 SECTIONS: Final = ("conditions", "requests if they hold", "requests if they do not")
 _FIELDS: Final = {

@@ -26,8 +26,7 @@ from typing import Final
 
 import click
 
-from dwcp.trust_sources import stored_geneses
-from dwcp.wire.records import SignedGenesis
+from dwcp.proofs.trust_sources import stored_geneses
 from dwcp_cli.cluster.backup import TIME
 from dwcp_cli.common.exit_codes import EXIT_REFUSED, exit_on, fail
 from dwcp_cli.common.options import KEY_FILE, SOURCE, timeout_option
@@ -38,11 +37,11 @@ from dwcp_cli.common.trust import (
     exit_on_backup_errors,
 )
 from dwcp_cli.data.keys import EXIT_INDETERMINATE, Source, until_the_reader_leaves, with_client
-from dwcp_operator.undo.apply import Undo
-from dwcp_operator.undo.errors import UndoError
-from dwcp_operator.undo.plan import LEFT_ALONE, SUFFIX, TO_WRITE, Plan, State, open_plan
-from dwcp_operator.undo.room import require_room
-from dwcp_operator.undo.sources import (
+from dwcp_maintenance.undo.apply import Undo
+from dwcp_maintenance.undo.errors import UndoError
+from dwcp_maintenance.undo.plan import LEFT_ALONE, SUFFIX, TO_WRITE, Plan, State, open_plan
+from dwcp_maintenance.undo.room import require_room
+from dwcp_maintenance.undo.sources import (
     Backup,
     OldValues,
     Revisions,
@@ -51,6 +50,7 @@ from dwcp_operator.undo.sources import (
     WithClient,
     find_target,
 )
+from dwcp_protocol.messages.records import SignedGenesis
 
 EXIT_KEYS_LEFT: Final = 6
 EXIT_HELP: Final = (

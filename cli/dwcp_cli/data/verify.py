@@ -14,15 +14,15 @@ import click
 import msgspec
 
 from dwcp.errors import BadReceipt
-from dwcp.receipts import check_receipt
-from dwcp.rights import keys_text
-from dwcp.wire import operations
-from dwcp.wire.records import OTHER_FORMAT
+from dwcp.kv.rights import keys_text
+from dwcp.proofs.receipts import check_receipt
 from dwcp_cli.common.exit_codes import EXIT_REFUSED, fail
 from dwcp_cli.common.options import EXISTING_FILE, data_option
 from dwcp_cli.common.output import RESULT, cell_text, show, warn
 from dwcp_cli.common.trust import ANCHOR, GENESIS_HASH, VERDICT_HELP, conclude, load_trusted, refute
 from dwcp_cli.data.keys import lease_text
+from dwcp_protocol.messages import operations
+from dwcp_protocol.messages.records import OTHER_FORMAT
 
 
 @click.command(epilog=VERDICT_HELP)

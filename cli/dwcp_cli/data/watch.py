@@ -12,7 +12,7 @@ from typing import Any
 import click
 
 from dwcp.client import Client
-from dwcp.results import WatchResponse
+from dwcp.kv.results import WatchResponse
 from dwcp_cli.common.options import WithNegativeNumbers
 from dwcp_cli.common.output import output_format, show
 from dwcp_cli.data.keys import (

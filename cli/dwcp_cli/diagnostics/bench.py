@@ -16,7 +16,7 @@ from dwcp_cli.common.exit_codes import EXIT_NO_ANSWER, EXIT_NO_CLUSTER, fail
 from dwcp_cli.common.options import Duration, data_option
 from dwcp_cli.common.output import RESULT, show, table
 from dwcp_cli.common.progress import progress
-from dwcp_runtime.workload import READ_SHARE, Benchmark, measure
+from dwcp_cli.diagnostics.workload import READ_SHARE, Benchmark, measure
 
 EXIT_ERRORS: Final = 1
 

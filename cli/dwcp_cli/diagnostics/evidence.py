@@ -13,9 +13,7 @@ from typing import Any
 
 import click
 
-from dwcp.directory import GENESIS_FILE
 from dwcp.errors import BadCluster
-from dwcp.trusted_history import TrustedHistory, weakest
 from dwcp_cli.common.exit_codes import EXIT_NO_CLUSTER, EXIT_REFUSED, exit_on
 from dwcp_cli.common.interrupt import uninterrupted
 from dwcp_cli.common.options import EXISTING_FILE, WithSubcommands, data_option
@@ -27,6 +25,8 @@ from dwcp_cli.common.trust import (
     conclude,
     refute,
 )
+from dwcp_protocol.trusted_history import TrustedHistory, weakest
+from dwcp_runtime.files.client_directory import GENESIS_FILE
 
 
 @click.group(cls=WithSubcommands)

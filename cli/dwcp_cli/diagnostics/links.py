@@ -14,12 +14,12 @@ from typing import Any, Final
 
 import click
 
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.status import PeerView, StatusView
 from dwcp_cli.common.exit_codes import EXIT_NO_ANSWER, exit_on_admin_errors, fail
 from dwcp_cli.common.options import WithSubcommands, data_option
 from dwcp_cli.common.output import RESULT, cell_text, show, table, warn
 from dwcp_cli.diagnostics.predict import predict
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.status import PeerView, StatusView
 
 PROTOCOLS: Final = {"pbft": "PBFT", "raft": "Raft"}
 
@@ -34,8 +34,8 @@ def links(data_dir: Path) -> None:
     there is no measurement. The link may be down or new, or the member in that row may not have
     answered.
     """
-    from dwcp_operator.admin.directory import load_genesis
-    from dwcp_operator.admin.epochs import newest_chain
+    from dwcp_maintenance.admin.directory import load_genesis
+    from dwcp_maintenance.admin.epochs import newest_chain
     from dwcp_replica.diagnostics.links import fetch_reports, links_tree
 
     with exit_on_admin_errors():

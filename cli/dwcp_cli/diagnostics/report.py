@@ -45,9 +45,9 @@ def report(data_dir: Path, target: Path | None) -> None:
     Secrets are removed. The archive lists its contents in README.txt. If DIR is a client's
     directory, the archive has each member's own status instead of logs and events.
     """
-    from dwcp.wire.records import OTHER_FORMAT, has_other_format
-    from dwcp_operator.admin.directory import load_genesis
+    from dwcp_maintenance.admin.directory import load_genesis
     from dwcp_operator.diagnostics.report import client_files, local_files, output_of
+    from dwcp_protocol.messages.records import OTHER_FORMAT, has_other_format
 
     is_local = (data_dir / "cluster.json").exists()
     # Stop if the directory was written by an incompatible version. Ignore other problems, because a

@@ -27,9 +27,9 @@ from dwcp_cli.common.output import cell_text, warn
 from dwcp_cli.plugin.kubectl import Kubectl, KubeError, Object
 
 if TYPE_CHECKING:
-    from dwcp.directory import ClientFiles
-    from dwcp.identity import Ed25519Signer
     from dwcp_cli.plugin.port_forward import PortForward
+    from dwcp_runtime.files.client_directory import ClientFiles
+    from dwcp_runtime.identity import Ed25519Signer
 
 _T = TypeVar("_T")
 
@@ -158,7 +158,7 @@ class KubeCluster:
         """
         from msgspec.structs import replace
 
-        from dwcp.directory import KeySource
+        from dwcp_runtime.files.client_directory import KeySource
 
         if not self.needs_members:
             return self._read_client_files()
@@ -169,7 +169,7 @@ class KubeCluster:
         return replace(files, key_source=KeySource("its Secret", self._read_client_key))
 
     def _read_client_files(self) -> ClientFiles:
-        from dwcp.directory import parse_files
+        from dwcp_runtime.files.client_directory import parse_files
 
         data = self.client_secret().get("data", {})
         return parse_files({name: base64.b64decode(value) for name, value in data.items()})
@@ -258,7 +258,7 @@ class KubeCluster:
 
         class Loop(asyncio.SelectorEventLoop):
             def forwarded(self, host: str, port: int) -> tuple[str, int]:
-                """`dwcp.net.dial.connect` calls this method before it opens a connection."""
+                """`dial.connect` calls this method before it opens a connection."""
                 return local_address(host, port)
 
         try:

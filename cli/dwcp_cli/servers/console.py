@@ -12,7 +12,7 @@ import click
 
 from dwcp_cli.common.options import EXISTING_FILE, TLS_OPTIONS
 from dwcp_cli.servers.gateway import tls_files
-from dwcp_runtime.json_log import ensure_logging
+from dwcp_runtime.logs.json_log import ensure_logging
 
 
 @click.command()

@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING
 
 import click
 
-from dwcp import system
 from dwcp_cli.common.exit_codes import EXIT_NO_CLUSTER, exit_on
 from dwcp_cli.common.options import (
     EXISTING_FILE,
@@ -27,10 +26,11 @@ from dwcp_cli.common.options import (
     timeout_option,
 )
 from dwcp_cli.common.output import RESULT, show
-from dwcp_runtime.addresses import split_address
+from dwcp_runtime import system
+from dwcp_runtime.net.addresses import split_address
 
 if TYPE_CHECKING:
-    from dwcp_runtime.certificates import TlsFiles
+    from dwcp_runtime.tls.certificates import TlsFiles
 
 
 class HostPort(click.ParamType[tuple[str, int]]):
@@ -130,11 +130,11 @@ def gateway(
     if workers > 1 and not system.IS_LINUX:  # macOS would give all connections to one worker
         raise click.UsageError("--workers needs Linux: leave it out, or start several gateways")
     files = tls_files(tls_certificate, tls_key, tls_client_authority)
-    from dwcp.directory import CLIENT_KEY_FILE
     from dwcp_gateway.process import Options
     from dwcp_operator.local.errors import LocalError
     from dwcp_operator.local.gateway import gateway_key_file
     from dwcp_operator.local.gateway_process import run
+    from dwcp_runtime.files.client_directory import CLIENT_KEY_FILE
 
     with exit_on(EXIT_NO_CLUSTER, LocalError):
         # Without a user file, all requests are signed with the key of the gateway's client. With a
@@ -165,7 +165,7 @@ def tls_files(
         return None
     if certificate is None or key is None:
         raise click.UsageError("TLS needs both --tls-certificate and --tls-key")
-    from dwcp_runtime.certificates import TlsFiles
+    from dwcp_runtime.tls.certificates import TlsFiles
 
     files = TlsFiles(certificate, key, authority)
     try:

@@ -38,7 +38,7 @@ from dwcp_cli.common.output import RESULT, say, show, table
 from dwcp_cli.common.progress import progress
 from dwcp_cli.servers.gateway import HostPort, tls_files
 from dwcp_gateway.migrate.endpoints import Endpoint, Sides
-from dwcp_runtime.json_log import ensure_logging
+from dwcp_runtime.logs.json_log import ensure_logging
 
 EXIT_ADDRESS: Final = 4
 PROGRESS_S: Final = 1.0
@@ -281,7 +281,7 @@ def _run(work: Coroutine[Any, Any, _Result], sides: Sides) -> _Result:
     """Run a migration, and turn its errors into exit codes."""
     from dwcp import errors
     from dwcp_gateway.migrate.stores import BadTlsFilesError, MigrationError
-    from dwcp_runtime.event_loop import EventLoop
+    from dwcp_runtime.server.event_loop import EventLoop
 
     if not sides.source.urls:
         work.close()  # otherwise Python warns that the coroutine was never awaited

@@ -21,7 +21,7 @@ import msgspec
 from msgspec import structs
 
 from dwcp._determinism.trial import Effect, Step, Trial
-from dwcp.machine import Machine, Moment
+from dwcp_protocol.machine import Machine, Moment
 
 TRIAL_S_MAX: Final = 60
 HASH_SEEDS: Final = range(1, 7)

@@ -18,7 +18,7 @@ from typing import Final, Self
 import msgspec
 from msgspec import Struct
 
-from dwcp.machine import CommandRefusedError, Machine, Moment, Records
+from dwcp_protocol.machine import CommandRefusedError, Machine, Moment, Records
 
 CLOCK_SHIFT_S: Final = ((400 * 24 + 13) * 60 + 31) * 60 + 7
 """How far to move the clocks ahead. It is chosen to change every field of the date and time."""

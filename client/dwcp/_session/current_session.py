@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from dwcp.limits import Backoff
+from dwcp_protocol.limits import Backoff
 
 OPEN_ATTEMPTS_MAX: Final = 3
 REOPEN: Final = Backoff(100, 1000)

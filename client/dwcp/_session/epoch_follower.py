@@ -20,9 +20,9 @@ from contextlib import suppress
 from typing import Final
 
 from dwcp._session.reply_checker import ReplyChecker
-from dwcp.limits import Backoff
-from dwcp.wire.epoch_chain import CertifiedRecord
-from dwcp.wire.records import Member
+from dwcp_protocol.limits import Backoff
+from dwcp_protocol.messages.epoch_chain import CertifiedRecord
+from dwcp_protocol.messages.records import Member
 
 AGAIN: Final = Backoff(100, 1000)
 """The delay between two rounds. It grows after each round that brings no new record."""

@@ -34,7 +34,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from dwcp.wire.records import EpochRecord
+from dwcp_protocol.messages.records import EpochRecord
 
 
 class Position(Struct, frozen=True, gc=False):

@@ -18,13 +18,13 @@ from dwcp._session.operation_queue import Group
 from dwcp._session.outcomes import Declined, TicketOutcome, TicketProgress, Unknown
 from dwcp._session.read_lies import Doubt
 from dwcp._session.reply_checker import Answer, Collector, Lie, Rejection
-from dwcp.limits import transfer_ms
-from dwcp.results import Answered
-from dwcp.wire.codes import Code
-from dwcp.wire.envelope import Envelope, ReleaseReply
-from dwcp.wire.epoch_chain import CertifiedRecord
-from dwcp.wire.operations import Deferred, Dropped, Result, reads_only, writes
-from dwcp.wire.query import Query
+from dwcp.kv.results import Answered
+from dwcp_protocol.limits import transfer_ms
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.envelope import Envelope, ReleaseReply
+from dwcp_protocol.messages.epoch_chain import CertifiedRecord
+from dwcp_protocol.messages.operations import Deferred, Dropped, Result, reads_only, writes
+from dwcp_protocol.messages.query import Query
 
 NEVER_EXECUTED: Final = {
     "malformed": Code.INVALID_ARGUMENT,

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections import Counter
 
 from dwcp._session.sources import Download, Sources
-from dwcp.wire.envelope import Reply, ReplyHash, results_hash
+from dwcp_protocol.messages.envelope import Reply, ReplyHash, results_hash
 
 
 class LargeReply:

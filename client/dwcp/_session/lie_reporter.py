@@ -16,11 +16,11 @@ from typing import Final
 from dwcp._session.read_lies import Doubt
 from dwcp._session.reply_checker import ReplyChecker
 from dwcp.errors import DWCPError
-from dwcp.limits import Allowance
-from dwcp.results import Answered
-from dwcp.wire.accusation import Accusation
-from dwcp.wire.forged_answer import ForgedAnswer
-from dwcp.wire.operations import Operation
+from dwcp.kv.results import Answered
+from dwcp_protocol.limits import Allowance
+from dwcp_protocol.messages.accusation import Accusation
+from dwcp_protocol.messages.forged_answer import ForgedAnswer
+from dwcp_protocol.messages.operations import Operation
 
 DOUBT_PAUSE_S: Final = 1.0
 """The pause before each read that resolves a doubt. Concurrent writes cause many doubts."""

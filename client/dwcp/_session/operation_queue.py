@@ -29,17 +29,17 @@ from msgspec.structs import replace
 from dwcp._session.outcomes import Shed, TicketOutcome
 from dwcp._session.send_window import SendWindow
 from dwcp.errors import Busy, Refused, TooLarge
-from dwcp.limits import Allowance, FairQueue, Owner
-from dwcp.wire.accounts import AccountsGetRequest
-from dwcp.wire.codes import Code
-from dwcp.wire.constants import (
+from dwcp_protocol.limits import Allowance, FairQueue, Owner
+from dwcp_protocol.messages.accounts import AccountsGetRequest
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.constants import (
     MAX_ENVELOPE_BYTES,
     MAX_ENVELOPE_OPERATIONS,
     REPLICA_WINDOW,
     USER_BYTES_MAX,
 )
-from dwcp.wire.decoders import decoder_of
-from dwcp.wire.operations import (
+from dwcp_protocol.messages.decoders import decoder_of
+from dwcp_protocol.messages.operations import (
     MEMBER_KINDS,
     CloseSession,
     Deferred,
@@ -55,7 +55,7 @@ from dwcp.wire.operations import (
     TxnRequest,
     nests_too_deep,
 )
-from dwcp.wire.reasons import Reason, sentence
+from dwcp_protocol.messages.reasons import Reason, sentence
 
 ENVELOPE_OVERHEAD_BYTES: Final = 256
 """An upper bound for the size of an envelope, not counting its operations.

@@ -11,8 +11,8 @@ from typing import Protocol
 
 from msgspec import Struct
 
-from dwcp.limits import Owner
-from dwcp.results import Answered
+from dwcp.kv.results import Answered
+from dwcp_protocol.limits import Owner
 
 
 class Declined(Struct, frozen=True):

@@ -13,8 +13,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dwcp.wire.constants import MAX_PAGE_BYTES
-from dwcp.wire.operations import Operation, PageRequest
+from dwcp_protocol.messages.constants import MAX_PAGE_BYTES
+from dwcp_protocol.messages.operations import Operation, PageRequest
 
 PAGE_BYTES_MIN: Final = 64 * 1024
 GROWTH_MAX: Final = 4

@@ -20,8 +20,8 @@ from dwcp._session.history_guard import Position
 from dwcp._session.operation_queue import Group
 from dwcp._session.reply_checker import results_of
 from dwcp._session.sources import Download
-from dwcp.wire.envelope import results_hash
-from dwcp.wire.operations import (
+from dwcp_protocol.messages.envelope import results_hash
+from dwcp_protocol.messages.operations import (
     PageRequest,
     PageResponse,
     RangeRequest,
@@ -29,7 +29,7 @@ from dwcp.wire.operations import (
     TxnRequest,
     TxnResponse,
 )
-from dwcp.wire.query import Query, QueryReply, decode_query_body
+from dwcp_protocol.messages.query import Query, QueryReply, decode_query_body
 
 ReadKind = Literal["fast", "serializable", "page"]
 Content = tuple[int, bytes]

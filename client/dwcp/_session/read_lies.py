@@ -18,10 +18,10 @@ from msgspec.structs import replace
 
 from dwcp._session.pending_query import PendingQuery, at_revision
 from dwcp._session.reply_checker import Lie, ReplyChecker, results_of
-from dwcp.results import Answered
-from dwcp.wire.envelope import results_hash
-from dwcp.wire.operations import RangeRequest, RangeResponse, Result
-from dwcp.wire.query import Query, QueryReply, decode_query_body
+from dwcp.kv.results import Answered
+from dwcp_protocol.messages.envelope import results_hash
+from dwcp_protocol.messages.operations import RangeRequest, RangeResponse, Result
+from dwcp_protocol.messages.query import Query, QueryReply, decode_query_body
 
 KEPT_BYTES_MAX: Final = 64 * 1024
 """Of larger results, only the hash is kept after the query, and no doubt is resolved."""

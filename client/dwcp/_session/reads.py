@@ -74,17 +74,17 @@ from dwcp._session.reply_checker import (
 )
 from dwcp._session.request_pacer import FULL_QUERY, RequestPacer
 from dwcp._session.sources import Download, Sources
-from dwcp.limits.transfer import TLS_RECORD_BYTES, transfer_ms
-from dwcp.results import Answered
-from dwcp.wire.constants import MAX_QUERY_BYTES
-from dwcp.wire.envelope import BusyReply, Rejected, Reply
-from dwcp.wire.operations import (
+from dwcp.kv.results import Answered
+from dwcp_protocol.limits.transfer import TLS_RECORD_BYTES, transfer_ms
+from dwcp_protocol.messages.constants import MAX_QUERY_BYTES
+from dwcp_protocol.messages.envelope import BusyReply, Rejected, Reply
+from dwcp_protocol.messages.operations import (
     Deferred,
     LeaseTimeToLiveResponse,
     PageResponse,
     Result,
 )
-from dwcp.wire.query import (
+from dwcp_protocol.messages.query import (
     SMALL_RESULTS_BYTES,
     Query,
     QueryReply,
@@ -92,9 +92,9 @@ from dwcp.wire.query import (
     may_be_old,
     query_signing_bytes,
 )
-from dwcp.wire.quorum import agreed_highest
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.signing import Signer, digest
+from dwcp_protocol.messages.quorum import agreed_highest
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.signing import Signer, digest
 
 SEED_BYTES: Final = 16
 NONCE_BYTES: Final = 16

@@ -48,8 +48,8 @@ import msgspec
 from msgspec import Struct
 
 from dwcp._session.history_guard import HistoryGuard, Position
-from dwcp.wire.committed_reply import Committed, proves
-from dwcp.wire.envelope import (
+from dwcp_protocol.messages.committed_reply import Committed, proves
+from dwcp_protocol.messages.envelope import (
     BusyReply,
     Rejected,
     Reply,
@@ -60,16 +60,22 @@ from dwcp.wire.envelope import (
     reply_signing_bytes,
     results_hash,
 )
-from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain
-from dwcp.wire.forged_answer import ForgedAnswer, basis_of, build_proof
-from dwcp.wire.operations import CommandResult, Dropped, EnvelopeFailure, Failure, Result
-from dwcp.wire.query import QueryReply, query_reply_signing_bytes
-from dwcp.wire.quorum import agreed_highest, faulty_max, liars, quorum
-from dwcp.wire.records import EpochRecord, Member, scope_of
-from dwcp.wire.shared_replies import SharedReply, shared_signing_bytes
-from dwcp.wire.signing import Scope, Verifier
-from dwcp.wire.status import plain
-from dwcp.wire.watch import Page, page_signing_bytes
+from dwcp_protocol.messages.epoch_chain import CertifiedRecord, RecordChain
+from dwcp_protocol.messages.forged_answer import ForgedAnswer, basis_of, build_proof
+from dwcp_protocol.messages.operations import (
+    CommandResult,
+    Dropped,
+    EnvelopeFailure,
+    Failure,
+    Result,
+)
+from dwcp_protocol.messages.query import QueryReply, query_reply_signing_bytes
+from dwcp_protocol.messages.quorum import agreed_highest, faulty_max, liars, quorum
+from dwcp_protocol.messages.records import EpochRecord, Member, scope_of
+from dwcp_protocol.messages.shared_replies import SharedReply, shared_signing_bytes
+from dwcp_protocol.messages.signing import Scope, Verifier
+from dwcp_protocol.messages.status import plain
+from dwcp_protocol.messages.watch import Page, page_signing_bytes
 
 ReplicaMessage = Reply | Committed | QueryReply | BusyReply | Rejected
 """What a replica sends to a client."""

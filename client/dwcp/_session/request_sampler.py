@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from dwcp.wire.envelope import SAMPLE_EVERY_MIN, SAMPLE_MS
+from dwcp_protocol.messages.envelope import SAMPLE_EVERY_MIN, SAMPLE_MS
 
 SAMPLE_BYTES_MAX: Final = 64 * 1024
 """The size limit for a sample.

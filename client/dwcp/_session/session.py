@@ -107,10 +107,10 @@ from dwcp._session.request_pacer import FULL_ENVELOPE, RequestPacer
 from dwcp._session.request_sampler import SAMPLE_BYTES_MAX, RequestSampler
 from dwcp._session.sources import Sources
 from dwcp.errors import Busy
-from dwcp.limits import Backoff, Owner, transfer_ms
-from dwcp.wire.codes import ANSWER_DROPPED, SESSION_EVICTED, Code
-from dwcp.wire.committed_reply import Committed
-from dwcp.wire.envelope import (
+from dwcp_protocol.limits import Backoff, Owner, transfer_ms
+from dwcp_protocol.messages.codes import ANSWER_DROPPED, SESSION_EVICTED, Code
+from dwcp_protocol.messages.committed_reply import Committed
+from dwcp_protocol.messages.envelope import (
     LARGE_REPLY_BYTES,
     Envelope,
     ReleaseReply,
@@ -118,8 +118,8 @@ from dwcp.wire.envelope import (
     ReplyHash,
     envelope_signing_bytes,
 )
-from dwcp.wire.epoch_chain import CertifiedRecord
-from dwcp.wire.operations import (
+from dwcp_protocol.messages.epoch_chain import CertifiedRecord
+from dwcp_protocol.messages.operations import (
     CloseSession,
     EnvelopeFailure,
     OpenSession,
@@ -131,12 +131,12 @@ from dwcp.wire.operations import (
     version_needed,
     writes,
 )
-from dwcp.wire.query import QueryReply
-from dwcp.wire.quorum import agreed_highest
-from dwcp.wire.reasons import Reason, sentence
-from dwcp.wire.receipt import make_receipt
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.signing import Signer, Verifier
+from dwcp_protocol.messages.query import QueryReply
+from dwcp_protocol.messages.quorum import agreed_highest
+from dwcp_protocol.messages.reasons import Reason, sentence
+from dwcp_protocol.messages.receipt import make_receipt
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.signing import Signer, Verifier
 
 BUSY_MS_MAX: Final = 2000
 

@@ -29,13 +29,14 @@ from typing import Final, Protocol
 import msgspec
 from msgspec import Struct
 
-from dwcp import errors, rights
+from dwcp import errors
 from dwcp._watches.watch_core import Cancelled, Delivery, WatchCore, WatchEnded
-from dwcp.keys import prefix_end
-from dwcp.results import WatchResponse
-from dwcp.wire.codes import Code
-from dwcp.wire.operations import RangeRequest
-from dwcp.wire.watch import Filter, WatchEvent, size_bytes_of
+from dwcp.kv import rights
+from dwcp.kv.results import WatchResponse
+from dwcp_protocol.keys import prefix_end
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.operations import RangeRequest
+from dwcp_protocol.messages.watch import Filter, WatchEvent, size_bytes_of
 
 STREAMS_MAX: Final = 32
 RECENT_EVENTS_MAX: Final = 1024

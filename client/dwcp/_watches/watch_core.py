@@ -1,8 +1,8 @@
 """Verifies the events of watches. An event is delivered, in order, once f+1 members report it.
 
 Up to f members may lie. The client therefore asks each member separately: it sends a *pull*, and
-gets a signed *page* of events (wire/watch.py). A member's reports are only *claims* until others
-confirm them. The client compares the claims revision by revision. A watch advances in two ways:
+gets a signed *page* of events (messages/watch.py). A member's reports are only *claims* until
+others confirm them. The client compares them revision by revision. A watch advances in two ways:
 
     quiet    f+1 members claim that there were no events up to a revision: skip to that revision
     events   f+1 members report exactly the same events for the next revision: deliver the events
@@ -66,12 +66,12 @@ from msgspec import Struct, field
 
 from dwcp._session.reply_checker import ReplyChecker, message_for, most_common
 from dwcp._session.sources import Download, Sources
-from dwcp.wire.codes import Code
-from dwcp.wire.envelope import BusyReply, Rejected
-from dwcp.wire.quorum import agreed_highest
-from dwcp.wire.signing import SIGNATURE_BYTES
-from dwcp.wire.status import plain
-from dwcp.wire.watch import (
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.envelope import BusyReply, Rejected
+from dwcp_protocol.messages.quorum import agreed_highest
+from dwcp_protocol.messages.signing import SIGNATURE_BYTES
+from dwcp_protocol.messages.status import plain
+from dwcp_protocol.messages.watch import (
     LAST,
     REVISION_TOO_LARGE,
     TOO_MANY_WATCHES,

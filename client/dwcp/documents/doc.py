@@ -14,16 +14,16 @@ from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from dwcp import errors
-from dwcp._arguments import checked
-from dwcp.crdt import Conflict, Document, Transaction, conflict_at, conflicts, settle, show
-from dwcp.crdt.values import Value
+from dwcp.connections import place
 from dwcp.documents._sync.edit_sender import now_ms
 from dwcp.documents._sync.synchronizer import FOLLOW_MS, Synchronizer
 from dwcp.documents.unsent import UnsentEdit, describe
-from dwcp.net import place
-from dwcp.wire.codes import Code
-from dwcp.wire.documents.gossip import MAY_NOT_READ
-from dwcp.wire.documents.operations import Kind
+from dwcp_protocol.arguments import checked
+from dwcp_protocol.crdt import Conflict, Document, Transaction, conflict_at, conflicts, settle, show
+from dwcp_protocol.crdt.values import Value
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.documents.gossip import MAY_NOT_READ
+from dwcp_protocol.messages.documents.operations import Kind
 
 
 @dataclass(frozen=True, slots=True)

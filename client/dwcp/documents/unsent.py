@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from dwcp.crdt import Document, Operation
-from dwcp.wire.documents.operations import decode_operation_body
+from dwcp_protocol.crdt import Document, Operation
+from dwcp_protocol.messages.documents.operations import decode_operation_body
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,18 +15,19 @@ from collections.abc import AsyncIterator
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
-from dwcp import errors, rights
-from dwcp._arguments import checked
-from dwcp._client.calls import Calls
-from dwcp.driver import driver_of
-from dwcp.keys import as_bytes, key_range
-from dwcp.lease import LeaseKeeper, LostSignal
+from dwcp import errors
+from dwcp.api.calls import Calls
+from dwcp.api.lease import LeaseKeeper, LostSignal
+from dwcp.driver.driver import driver_of
+from dwcp.kv import rights
+from dwcp.kv.results import Header
+from dwcp.kv.txn import Condition
 from dwcp.recipes import lock_queue
-from dwcp.results import Header
-from dwcp.txn import Condition
-from dwcp.wire.codes import Code
-from dwcp.wire.operations import KeyValue, Operation, PutRequest
-from dwcp.wire.reasons import Reason
+from dwcp_protocol.arguments import checked
+from dwcp_protocol.keys import as_bytes, key_range
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.operations import KeyValue, Operation, PutRequest
+from dwcp_protocol.messages.reasons import Reason
 
 TTL_S: Final = 10
 RETRY_S: Final = 0.1

@@ -14,10 +14,10 @@ from contextlib import suppress
 from typing import Final, Protocol, TypeVar
 
 from dwcp import errors
-from dwcp.keys import prefix_end
-from dwcp.results import Header
-from dwcp.subscription import Subscription
-from dwcp.wire.operations import (
+from dwcp.driver.subscription import Subscription
+from dwcp.kv.results import Header
+from dwcp_protocol.keys import prefix_end
+from dwcp_protocol.messages.operations import (
     Compare,
     KeyValue,
     Operation,

@@ -18,16 +18,16 @@ from contextlib import suppress
 from typing import Final, Self
 
 from dwcp import errors
-from dwcp._arguments import checked
-from dwcp._client.calls import Calls
-from dwcp.driver import driver_of
-from dwcp.keys import as_bytes, key_range
-from dwcp.net import place
+from dwcp.api.calls import Calls
+from dwcp.connections import place
+from dwcp.driver.driver import driver_of
+from dwcp.driver.subscription import Subscription
+from dwcp.kv.results import WatchResponse
 from dwcp.recipes.lock_queue import NO_ANSWER
-from dwcp.results import WatchResponse
-from dwcp.subscription import Subscription
-from dwcp.wire.codes import Code
-from dwcp.wire.watch import TOO_MANY_WATCHES
+from dwcp_protocol.arguments import checked
+from dwcp_protocol.keys import as_bytes, key_range
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.watch import TOO_MANY_WATCHES
 
 MAX_AGE_MS: Final = 30_000
 CHECKS_PER_MAX_AGE: Final = 3

@@ -13,12 +13,12 @@ from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import Any, Final
 
 from dwcp import errors
-from dwcp._client.calls import Calls
 from dwcp._session.deadlines import countdown
-from dwcp.keys import as_bytes
-from dwcp.limits import Backoff
-from dwcp.txn import Condition, Delete, Get, Key, Txn
-from dwcp.wire.operations import KeyValue, PutRequest, TxnResponse
+from dwcp.api.calls import Calls
+from dwcp.kv.txn import Condition, Delete, Get, Key, Txn
+from dwcp_protocol.keys import as_bytes
+from dwcp_protocol.limits import Backoff
+from dwcp_protocol.messages.operations import KeyValue, PutRequest, TxnResponse
 
 ATTEMPTS: Final = 50
 BACKOFF: Final = Backoff(10, 1000)

@@ -27,19 +27,19 @@ import msgspec
 
 from dwcp import errors
 from dwcp.client import Client
-from dwcp.driver import driver_of
-from dwcp.limits import Owner
-from dwcp.results import Answered
-from dwcp.wire.accounts import AccountsGetRequest, AccountsResponse, AccountsSetRequest
-from dwcp.wire.codes import Code
-from dwcp.wire.constants import ACCOUNTS_BYTES_MAX
-from dwcp.wire.decoders import json_decoder_of
-from dwcp.wire.signing import ZERO_HASH, Scope, Signer, digest
+from dwcp.driver.driver import driver_of
+from dwcp.kv.results import Answered
 from dwcp_gateway.auth.accounts import Accounts, Change, User, refuse
 from dwcp_gateway.auth.tokens import NO_NAME, Caller, Tokens
 from dwcp_gateway.auth.user_file import ANYBODY, UserFile
 from dwcp_gateway.limits import GatewayLimits
-from dwcp_runtime.waiting import until_next_s, wait_at_most
+from dwcp_protocol.limits import Owner
+from dwcp_protocol.messages.accounts import AccountsGetRequest, AccountsResponse, AccountsSetRequest
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.constants import ACCOUNTS_BYTES_MAX
+from dwcp_protocol.messages.decoders import json_decoder_of
+from dwcp_protocol.messages.signing import ZERO_HASH, Scope, Signer, digest
+from dwcp_runtime.server.waiting import until_next_s, wait_at_most
 
 READ_GAP_S_MIN: Final = 0.02
 """The shortest pause between reads. Without it, login attempts could flood the cluster."""

@@ -16,11 +16,11 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dwcp import errors
-from dwcp.keys import KeyRights, intervals_used
-from dwcp.wire import operations as wire
-from dwcp.wire.codes import Code
-from dwcp.wire.constants import ACCOUNTS_SUMMARY_LENGTH_MAX
-from dwcp.wire.operations import Grant, Operation
+from dwcp_protocol.keys import KeyRights, intervals_used
+from dwcp_protocol.messages import operations as wire
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.constants import ACCOUNTS_SUMMARY_LENGTH_MAX
+from dwcp_protocol.messages.operations import Grant, Operation
 
 ROOT: Final = "root"
 END: Final = b"\0"

@@ -25,10 +25,14 @@ from typing import Final, NoReturn, TypeVar
 
 from dwcp import errors
 from dwcp.client import Client
-from dwcp.driver import driver_of
-from dwcp.limits import Owner
-from dwcp.wire.codes import Code
-from dwcp.wire.operations import (
+from dwcp.driver.driver import driver_of
+from dwcp_gateway.auth.account_store import UNKNOWN, AccountStore
+from dwcp_gateway.auth.accounts import Accounts, refuse
+from dwcp_gateway.auth.tokens import INVALID_TOKEN, Caller
+from dwcp_gateway.auth.user_file import ANYBODY
+from dwcp_protocol.limits import Owner
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.operations import (
     DeleteRangeRequest,
     LeaseKeepAliveRequest,
     LeaseLeasesResponse,
@@ -40,10 +44,6 @@ from dwcp.wire.operations import (
     RangeRequest,
     TxnRequest,
 )
-from dwcp_gateway.auth.account_store import UNKNOWN, AccountStore
-from dwcp_gateway.auth.accounts import Accounts, refuse
-from dwcp_gateway.auth.tokens import INVALID_TOKEN, Caller
-from dwcp_gateway.auth.user_file import ANYBODY
 
 LISTED_LEASES_MAX: Final = 1000
 """The most leases that a non-root user can list. Checking access costs one read per lease."""

@@ -23,10 +23,10 @@ from typing import Final, TypeVar
 from msgspec import Struct
 
 from dwcp import errors
-from dwcp.limits import FairQueue
-from dwcp.wire.codes import Code
 from dwcp_gateway.auth.passwords import hash_password, matches
-from dwcp_runtime.addresses import source_of
+from dwcp_protocol.limits import FairQueue
+from dwcp_protocol.messages.codes import Code
+from dwcp_runtime.net.addresses import source_of
 
 T = TypeVar("T")
 

@@ -18,9 +18,9 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Final
 
-from dwcp.net.tls import file_stamp
 from dwcp_gateway.auth.accounts import Accounts, User
 from dwcp_gateway.auth.passwords import BadHashError, check_hash
+from dwcp_runtime.tls.trust import file_stamp
 
 ANYBODY: Final = "*"
 

@@ -18,9 +18,9 @@ from typing import Final
 from google.protobuf.message import Message
 
 from dwcp import errors
-from dwcp.wire.codes import Code
 from dwcp_gateway.backend import REQUEST_BYTES_MAX, check_size
-from dwcp_runtime.listener import Accepted
+from dwcp_protocol.messages.codes import Code
+from dwcp_runtime.server.listener import Accepted
 
 PREFIX: Final = struct.Struct(">BL")
 ANSWER_BYTES_MAX: Final = 2**31 - 1

@@ -13,10 +13,10 @@ from typing import Any
 from google.protobuf.message import Message
 
 from dwcp import errors
-from dwcp.wire.codes import Code
 from dwcp_gateway.health import Health
 from dwcp_gateway.proto.health_pb2 import DESCRIPTOR, HealthCheckResponse
 from dwcp_gateway.services.methods import methods
+from dwcp_protocol.messages.codes import Code
 
 CHECK, WATCH = methods(DESCRIPTOR)
 

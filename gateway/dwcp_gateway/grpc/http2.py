@@ -17,7 +17,7 @@ We parse frames ourselves, because no library fits:
 - nghttp2 ignores some invalid frames, and visits all streams for each SETTINGS frame. We use it
   only to decode headers.
 
-The listener (`dwcp_runtime.listener`) limits each connection's processor time and memory. This
+The listener (server/listener.py) limits each connection's processor time and memory. This
 module supports those limits in two ways. A connection reports how much memory it holds, and the
 time to handle a frame does not grow with the number of open streams.
 """
@@ -33,8 +33,6 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final, Protocol, cast
 
-from dwcp import system
-from dwcp.limits import Limit
 from dwcp_gateway.grpc.http2_headers import (
     ACK,
     DATA,
@@ -53,7 +51,9 @@ from dwcp_gateway.grpc.http2_headers import (
     frame,
 )
 from dwcp_gateway.limits import GatewayLimits
-from dwcp_runtime.listener import ANSWER_BYTES_MAX
+from dwcp_protocol.limits import Limit
+from dwcp_runtime import system
+from dwcp_runtime.server.listener import ANSWER_BYTES_MAX
 
 # Frame types (section 6). The others are in http2_headers.py.
 PUSH_PROMISE: Final = 5

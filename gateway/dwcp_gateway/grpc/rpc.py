@@ -12,7 +12,7 @@ error, a text. (See "gRPC over HTTP2" of the gRPC project.) A call takes one of 
 
 A *backend* sends operations to the cluster, with the rights of one caller.
 
-The *listener* (dwcp_runtime.listener) accepts connections, and limits their processor time and
+The *listener* (server/listener.py) accepts connections, and limits their processor time and
 memory. In this module, `port` is not a TCP port, but one accepted connection. After a caller has
 authenticated, we call `port.trust()` to raise that connection's limits.
 """
@@ -31,9 +31,7 @@ from urllib.parse import quote
 from google.protobuf.message import DecodeError, Message
 
 from dwcp import errors
-from dwcp.results import Answered
-from dwcp.wire.codes import Code
-from dwcp.wire.operations import Failure, Operation, RangeRequest
+from dwcp.kv.results import Answered
 from dwcp_gateway.auth.tokens import TOO_MANY_REQUESTS, Caller, caller_of
 from dwcp_gateway.backend import REQUEST_BYTES_MAX, SMALL_REQUEST_BYTES_MAX, Backend
 from dwcp_gateway.backends import PUBLIC_METHODS, Backends
@@ -60,7 +58,9 @@ from dwcp_gateway.services.locks import join_wait_ms
 from dwcp_gateway.services.messages import range_of, range_response
 from dwcp_gateway.services.methods import DIRECT, METHODS, STREAMS, UNARY, Direct, Method
 from dwcp_gateway.services.ranges import is_list, read_large_range, read_list
-from dwcp_runtime.listener import Accepted
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.operations import Failure, Operation, RangeRequest
+from dwcp_runtime.server.listener import Accepted
 
 SHUTDOWN_S: Final = 2.0
 _STATUS_200: Final = b"\x88"

@@ -20,11 +20,11 @@ from aiohttp import web
 from dwcp_gateway.backend import Backend
 from dwcp_gateway.health import Health, check_backend
 from dwcp_gateway.metrics import GatewayMetrics
-from dwcp_runtime.http_server import runner_of
-from dwcp_runtime.metrics import metrics_response
-from dwcp_runtime.probe_settings import QUERY
-from dwcp_runtime.readiness import KubeletProbes
-from dwcp_runtime.waiting import wait_at_most
+from dwcp_runtime.server.http_server import runner_of
+from dwcp_runtime.server.metrics import metrics_response
+from dwcp_runtime.server.probe_settings import QUERY
+from dwcp_runtime.server.readiness import KubeletProbes
+from dwcp_runtime.server.waiting import wait_at_most
 
 SHUTDOWN_S: Final = 0.5
 SCRAPE_WAIT_S: Final = 0.5

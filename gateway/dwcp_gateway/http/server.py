@@ -24,8 +24,6 @@ from aiohttp.http_exceptions import HttpProcessingError
 from google.protobuf.message import Message
 
 from dwcp import errors
-from dwcp.wire.codes import Code
-from dwcp.wire.constants import MAX_ENVELOPE_BYTES
 from dwcp_gateway.auth.tokens import Caller, caller_of
 from dwcp_gateway.backend import (
     ETCD_VERSION,
@@ -40,7 +38,9 @@ from dwcp_gateway.http.openapi import document
 from dwcp_gateway.json_mapping import Json, ObjectSplitter, decode_json, json_of, message_of
 from dwcp_gateway.metrics import GatewayMetrics
 from dwcp_gateway.services.methods import METHODS, PATHS, STREAMS, UNARY, Method
-from dwcp_runtime.http_server import (
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.constants import MAX_ENVELOPE_BYTES
+from dwcp_runtime.server.http_server import (
     CONSOLE_LINE_BYTES_MAX,
     Handler,
     redirect_to,

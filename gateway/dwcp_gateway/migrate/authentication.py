@@ -10,10 +10,10 @@ from __future__ import annotations
 from typing import Final
 
 from dwcp import errors
-from dwcp.wire.codes import Code
 from dwcp_gateway.migrate.stores import FIRST_KEY, EtcdApi, MigrationError
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services.methods import METHODS
+from dwcp_protocol.messages.codes import Code
 
 _READS: Final = ("Authenticate", "AuthStatus", "Get", "List")
 CHANGES: Final = {

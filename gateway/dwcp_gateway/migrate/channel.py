@@ -18,10 +18,7 @@ from urllib.parse import unquote, urlsplit
 
 from google.protobuf.message import Message
 
-from dwcp import errors, system
-from dwcp.net import dial
-from dwcp.system import abort_transport
-from dwcp.wire.codes import Code
+from dwcp import errors
 from dwcp_gateway.auth.tokens import TOO_MANY_REQUESTS
 from dwcp_gateway.grpc.framing import ANSWER_BYTES_MAX, PREFIX, framed, message_end
 from dwcp_gateway.grpc.http2 import CANCEL, NO_TRAILERS, Http2Connection, Stream
@@ -35,6 +32,10 @@ from dwcp_gateway.grpc.http2_headers import (
     header_block,
 )
 from dwcp_gateway.services.methods import METHODS
+from dwcp_protocol.messages.codes import Code
+from dwcp_runtime import system
+from dwcp_runtime.net import dial
+from dwcp_runtime.system import abort_transport
 
 CONNECT_S: Final = 2.0
 CALLS_MAX: Final = 2**29

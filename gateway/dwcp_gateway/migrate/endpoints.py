@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from dwcp_runtime.addresses import join_address
+from dwcp_runtime.net.addresses import join_address
 
 TIMEOUT_S: Final = 600.0
 """How long to wait for the proxy's answer."""
@@ -66,7 +66,7 @@ def ask_proxy(address: tuple[str, int], method: str, path: str) -> dict[str, Any
 
     Raises NoProxyError, StepRefusedError.
     """
-    from dwcp.net.dial import connect_blocking  # asyncio is slow to import
+    from dwcp_runtime.net.dial import connect_blocking  # asyncio is slow to import
 
     connection = http.client.HTTPConnection(*address)
     try:

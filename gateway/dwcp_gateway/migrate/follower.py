@@ -23,7 +23,6 @@ from typing import Final
 import msgspec
 
 from dwcp import errors
-from dwcp.wire.codes import Code
 from dwcp_gateway.migrate import key_copy
 from dwcp_gateway.migrate.authentication import check_protected
 from dwcp_gateway.migrate.endpoints import Sides
@@ -41,6 +40,7 @@ from dwcp_gateway.migrate.stores import (
 )
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.proto.kv_pb2 import Event
+from dwcp_protocol.messages.codes import Code
 
 POSITION: Final = OWN_KEYS + b"position"
 RETRY_S: Final = 0.5

@@ -17,11 +17,11 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from dwcp import errors
-from dwcp.wire.codes import Code
 from dwcp_gateway.migrate.leases import LeaseCopier
 from dwcp_gateway.migrate.stores import ALL_AFTER, FIRST_KEY, OWN_KEYS, EtcdApi, header_of, pages
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.proto.kv_pb2 import KeyValue
+from dwcp_protocol.messages.codes import Code
 
 OPERATIONS_MAX: Final = 120
 """The maximum number of operations in one of our transactions. etcd and DWCP allow 128."""

@@ -21,9 +21,9 @@ from dataclasses import dataclass
 from typing import Final
 
 from dwcp import errors
-from dwcp.wire.codes import Code
 from dwcp_gateway.migrate.stores import EtcdApi, first, header_of
 from dwcp_gateway.proto import rpc_pb2 as pb
+from dwcp_protocol.messages.codes import Code
 
 ROUND_S: Final = 0.5
 """The interval between checks for new leases."""

@@ -30,7 +30,6 @@ import msgspec
 from google.protobuf.message import Message
 
 from dwcp import errors
-from dwcp.wire.codes import Code
 from dwcp_gateway.auth.rights import Rights
 from dwcp_gateway.migrate import authentication, key_copy, watches
 from dwcp_gateway.migrate.follower import Follower, Position, prepare
@@ -42,6 +41,7 @@ from dwcp_gateway.presence import Presence
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services.methods import WRITES
 from dwcp_gateway.services.pipeline import pipelined
+from dwcp_protocol.messages.codes import Code
 
 CATCH_UP_S: Final = 10.0
 """How long a cut-over or a comparison waits for the follower to catch up. Writes keep running."""

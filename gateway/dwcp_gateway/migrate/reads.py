@@ -17,11 +17,11 @@ import logging
 from typing import Final
 
 from dwcp import errors
-from dwcp.keys import is_filtered
 from dwcp_gateway.migrate.follower import Follower
 from dwcp_gateway.migrate.roles import Roles
 from dwcp_gateway.migrate.stores import ALL_AFTER, OWN_KEYS, EtcdApi, header_of
 from dwcp_gateway.proto import rpc_pb2 as pb
+from dwcp_protocol.keys import is_filtered
 
 WAIT_S: Final = 1.0
 """How long a read waits for DWCP before etcd answers it."""

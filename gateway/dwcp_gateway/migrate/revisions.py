@@ -28,10 +28,10 @@ from typing import Any, Final
 from google.protobuf.message import Message
 
 from dwcp import errors
-from dwcp.wire.codes import Code
 from dwcp_gateway.proto import election_pb2
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services.watches import COMPACTED
+from dwcp_protocol.messages.codes import Code
 
 _FIELDS: Final = {
     "revision",

@@ -39,8 +39,8 @@ from dwcp_gateway.migrate.stores import MigrationError, header_of, open_stores
 from dwcp_gateway.port import open_port, url_of
 from dwcp_gateway.process import ALL_ADDRESSES, stop_on_signal
 from dwcp_gateway.services.methods import STREAMS, UNARY
-from dwcp_runtime.certificates import TlsFiles
-from dwcp_runtime.metrics import metrics_response
+from dwcp_runtime.server.metrics import metrics_response
+from dwcp_runtime.tls.certificates import TlsFiles
 
 STATUS_S: Final = 1.0
 

@@ -18,7 +18,6 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 from google.protobuf.message import Message
 
 from dwcp import errors
-from dwcp.wire.codes import Code
 from dwcp_gateway.auth.tokens import Caller
 from dwcp_gateway.backend import Backend
 from dwcp_gateway.backends import Backends, open_backends
@@ -27,6 +26,7 @@ from dwcp_gateway.migrate.channel import INVALID_TOKEN, GrpcChannel, tls_context
 from dwcp_gateway.migrate.endpoints import Endpoint, Sides
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services.methods import STREAMS, UNARY
+from dwcp_protocol.messages.codes import Code
 
 FIRST_KEY: Final = b"\0"
 ALL_AFTER: Final = b"\0"

@@ -14,8 +14,6 @@ from typing import Final
 
 from google.protobuf.message import Message
 
-from dwcp.wire.codes import Code
-from dwcp.wire.operations import Grant
 from dwcp_gateway.auth.account_store import NOT_ENABLED, AccountStore
 from dwcp_gateway.auth.accounts import END, ROOT, Accounts, Change, refuse
 from dwcp_gateway.auth.rights import deny
@@ -25,6 +23,8 @@ from dwcp_gateway.backend import Backend, Unsupported
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.proto.auth_pb2 import Permission
 from dwcp_gateway.services.messages import enum_name
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.operations import Grant
 
 EVERYTHING: Final = Permission(permType=Permission.READWRITE, key=b"", range_end=b"\0")
 

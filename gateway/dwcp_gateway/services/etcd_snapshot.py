@@ -22,18 +22,18 @@ from contextlib import ExitStack, closing
 from typing import IO, Final
 
 from dwcp import errors
-from dwcp.scan import decode_kvs
-from dwcp.wire.codes import Code
-from dwcp.wire.operations import (
-    LeaseTimeToLiveRequest,
-    LeaseTimeToLiveResponse,
-    RangeRequest,
-)
+from dwcp.kv.scan import decode_kvs
 from dwcp_gateway.backend import Backend
 from dwcp_gateway.proto.lease_pb2 import Lease
 from dwcp_gateway.services.bolt import Pair, write_database
 from dwcp_gateway.services.messages import key_value
 from dwcp_gateway.services.ranges import read_pages
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.operations import (
+    LeaseTimeToLiveRequest,
+    LeaseTimeToLiveResponse,
+    RangeRequest,
+)
 
 MEMORY_BYTES_MAX: Final = 16 * 1024 * 1024
 """Larger snapshots are buffered on disk."""

@@ -12,7 +12,13 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from math import inf
 from typing import Final
 
-from dwcp.wire.operations import (
+from dwcp_gateway.backend import Backend
+from dwcp_gateway.proto import rpc_pb2 as pb
+from dwcp_gateway.services import messages
+from dwcp_gateway.services.maintenance import wait_for_status
+from dwcp_gateway.services.pipeline import pipelined
+from dwcp_gateway.services.ranges import is_list, read_decoded_list, read_range
+from dwcp_protocol.messages.operations import (
     CompactionRequest,
     CompactionResponse,
     DeleteRangeResponse,
@@ -29,12 +35,6 @@ from dwcp.wire.operations import (
     PutResponse,
     TxnResponse,
 )
-from dwcp_gateway.backend import Backend
-from dwcp_gateway.proto import rpc_pb2 as pb
-from dwcp_gateway.services import messages
-from dwcp_gateway.services.maintenance import wait_for_status
-from dwcp_gateway.services.pipeline import pipelined
-from dwcp_gateway.services.ranges import is_list, read_decoded_list, read_range
 
 WAITS_PER_TTL: Final = 40
 """A renewal is delayed by at most the lease's TTL divided by this number (see `keep_alive`)."""

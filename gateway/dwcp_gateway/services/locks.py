@@ -14,10 +14,15 @@ from functools import wraps
 from typing import Any, Final, TypeVar
 
 from dwcp import errors
+from dwcp.kv.results import Header
 from dwcp.recipes import lock_queue
-from dwcp.results import Header
-from dwcp.wire.codes import Code
-from dwcp.wire.operations import (
+from dwcp_gateway.backend import Backend
+from dwcp_gateway.proto import election_pb2 as election
+from dwcp_gateway.proto import lock_pb2 as lock
+from dwcp_gateway.services.keys import random_lease_id
+from dwcp_gateway.services.messages import key_value
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.operations import (
     DeleteRangeRequest,
     DeleteRangeResponse,
     LeaseGrantRequest,
@@ -28,11 +33,6 @@ from dwcp.wire.operations import (
     TxnRequest,
     TxnResponse,
 )
-from dwcp_gateway.backend import Backend
-from dwcp_gateway.proto import election_pb2 as election
-from dwcp_gateway.proto import lock_pb2 as lock
-from dwcp_gateway.services.keys import random_lease_id
-from dwcp_gateway.services.messages import key_value
 
 NOT_LEADER: Final = "election: not leader"
 NO_LEADER: Final = "election: no leader"

@@ -10,8 +10,12 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from typing import Final, Literal, NoReturn
 
 from dwcp import errors
-from dwcp.wire.codes import Code
-from dwcp.wire.operations import (
+from dwcp_gateway.backend import ETCD_VERSION, Backend, Unsupported, member_id_of
+from dwcp_gateway.proto import rpc_pb2 as pb
+from dwcp_gateway.services.etcd_snapshot import snapshot_file
+from dwcp_gateway.services.messages import enum_name
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.operations import (
     AlarmRequest,
     AlarmResponse,
     DefragmentRequest,
@@ -21,11 +25,7 @@ from dwcp.wire.operations import (
     StatusRequest,
     StatusResponse,
 )
-from dwcp.wire.reports import HandOverRequest, HandOverResponse
-from dwcp_gateway.backend import ETCD_VERSION, Backend, Unsupported, member_id_of
-from dwcp_gateway.proto import rpc_pb2 as pb
-from dwcp_gateway.services.etcd_snapshot import snapshot_file
-from dwcp_gateway.services.messages import enum_name
+from dwcp_protocol.messages.reports import HandOverRequest, HandOverResponse
 
 _ACTIONS: Final[tuple[Literal["GET", "ACTIVATE", "DEACTIVATE"], ...]] = (
     "GET",

@@ -9,8 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final, Literal, TypeVar, get_args
 
-from dwcp.wire.constants import MAX_TXN_OPERATIONS
-from dwcp.wire.operations import (
+from dwcp_gateway.json_mapping import TOO_MANY_OPERATIONS, BadMessageError
+from dwcp_gateway.proto import rpc_pb2 as pb
+from dwcp_gateway.proto.kv_pb2 import Event
+from dwcp_gateway.proto.kv_pb2 import KeyValue as KeyValueMessage
+from dwcp_protocol.messages.constants import MAX_TXN_OPERATIONS
+from dwcp_protocol.messages.operations import (
     Compare,
     DeleteRangeRequest,
     DeleteRangeResponse,
@@ -24,11 +28,7 @@ from dwcp.wire.operations import (
     TxnResponse,
     writes,
 )
-from dwcp.wire.watch import WatchEvent
-from dwcp_gateway.json_mapping import TOO_MANY_OPERATIONS, BadMessageError
-from dwcp_gateway.proto import rpc_pb2 as pb
-from dwcp_gateway.proto.kv_pb2 import Event
-from dwcp_gateway.proto.kv_pb2 import KeyValue as KeyValueMessage
+from dwcp_protocol.messages.watch import WatchEvent
 
 _Order = Literal["NONE", "ASCEND", "DESCEND"]
 _SortTarget = Literal["KEY", "VERSION", "CREATE", "MOD", "VALUE"]

@@ -17,7 +17,10 @@ from google.protobuf.descriptor import FileDescriptor, MethodDescriptor
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
-from dwcp.wire.operations import (
+from dwcp_gateway.backend import Backend
+from dwcp_gateway.proto import election_pb2, lock_pb2, rpc_pb2
+from dwcp_gateway.services import auth, keys, locks, maintenance, messages, watches
+from dwcp_protocol.messages.operations import (
     DeleteRangeResponse,
     Operation,
     PutResponse,
@@ -25,9 +28,6 @@ from dwcp.wire.operations import (
     Result,
     TxnResponse,
 )
-from dwcp_gateway.backend import Backend
-from dwcp_gateway.proto import election_pb2, lock_pb2, rpc_pb2
-from dwcp_gateway.services import auth, keys, locks, maintenance, messages, watches
 
 Unary = Callable[[Any, Any], Awaitable[Message]]
 """A unary handler. It is called as `handler(backend, request)`."""

@@ -21,16 +21,16 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dwcp import errors
-from dwcp.keys import is_filtered, is_pruned, sorted_kvs
-from dwcp.results import Header
-from dwcp.scan import RESTARTS_MAX, decode_kvs, first_page, next_page
-from dwcp.wire.codes import Code
-from dwcp.wire.decoders import decoder_of
-from dwcp.wire.operations import KeyValue, PageResponse, RangeRequest, RangeResponse
-from dwcp.wire.signing import digest
+from dwcp.kv.results import Header
+from dwcp.kv.scan import RESTARTS_MAX, decode_kvs, first_page, next_page
 from dwcp_gateway.backend import Backend
 from dwcp_gateway.list_budget import ListReservation
 from dwcp_gateway.proto import rpc_pb2 as pb
+from dwcp_protocol.keys import is_filtered, is_pruned, sorted_kvs
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.decoders import decoder_of
+from dwcp_protocol.messages.operations import KeyValue, PageResponse, RangeRequest, RangeResponse
+from dwcp_protocol.messages.signing import digest
 
 DECODED_KEY_BYTES: Final = 128
 """Added to the size of each key that is decoded, because its objects need memory too."""

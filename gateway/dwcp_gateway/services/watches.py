@@ -25,17 +25,17 @@ from functools import partial
 from typing import Any, Final, Literal
 
 from dwcp import errors
-from dwcp.limits import Owner
-from dwcp.results import WatchResponse
-from dwcp.subscription import Subscription
-from dwcp.wire.codes import Code
-from dwcp.wire.operations import StatusRequest, StatusResponse
-from dwcp.wire.watch import REVISION_TOO_LARGE, size_bytes_of
+from dwcp.driver.subscription import Subscription
+from dwcp.kv.results import WatchResponse
 from dwcp_gateway.auth.tokens import NO_NAME
 from dwcp_gateway.backend import REQUEST_BYTES_MAX, Backend
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services.messages import event_messages
 from dwcp_gateway.services.pipeline import pipelined
+from dwcp_protocol.limits import Owner
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.operations import StatusRequest, StatusResponse
+from dwcp_protocol.messages.watch import REVISION_TOO_LARGE, size_bytes_of
 
 OBJECT_BYTES: Final = 512
 """The approximate memory overhead of one response object."""

@@ -18,10 +18,6 @@ import aiohttp
 import yaml
 
 from dwcp import errors
-from dwcp.wire.codes import Code
-from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.quorum import SIZES
-from dwcp.wire.records import Mode
 from dwcp_console.actions import Action, ActionOffer, ActionPreview
 from dwcp_operator.cluster.changes import (
     ChangeError,
@@ -49,6 +45,10 @@ from dwcp_operator.resource.cluster import (
 )
 from dwcp_operator.resource.sites import slot_urls
 from dwcp_operator.status.phrases import activities, waiting
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.epoch_chain import RecordChain
+from dwcp_protocol.messages.quorum import SIZES
+from dwcp_protocol.messages.records import Mode
 
 APPLIED: Final = "The change is saved. The cluster is applying it now."
 BACKUP_STEPS: Final = (

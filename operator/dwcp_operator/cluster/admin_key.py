@@ -22,10 +22,6 @@ from typing import Final
 
 import msgspec
 
-from dwcp.wire.constants import CLIENTS_MAX, VALID_MS
-from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.records import ClientIdentity, EpochRecord, Member
-from dwcp.wire.rights import ClientRights
 from dwcp_operator.cluster.genesis import Genesis, old_keys
 from dwcp_operator.cluster.keys import AdminKeys, Keyring
 from dwcp_operator.cluster.observer import Observer
@@ -36,7 +32,11 @@ from dwcp_operator.platform import Platform
 from dwcp_operator.resource.cluster import AdminKeyStatus, ForeignChange
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.events import EventReason
-from dwcp_runtime.wire.admin_orders import admin_change
+from dwcp_protocol.cluster.admin_orders import admin_change
+from dwcp_protocol.messages.constants import CLIENTS_MAX, VALID_MS
+from dwcp_protocol.messages.epoch_chain import RecordChain
+from dwcp_protocol.messages.records import ClientIdentity, EpochRecord, Member
+from dwcp_protocol.messages.rights import ClientRights
 
 FOREIGN_CHANGES_MAX: Final = 8
 HOW_TO: Final = "docs/how-to/members.md#if-the-admin-key-has-leaked"

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from dwcp_operator.resource.access import CertificateStatus
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.events import EventReason
-from dwcp_runtime.expiry import Validity, time_text
+from dwcp_runtime.tls.expiry import Validity, time_text
 
 Certificates = Mapping[tuple[str, str], Validity]
 """The validity period of each certificate, keyed by (Secret name, file name)."""

@@ -20,10 +20,7 @@ from typing import Final
 
 from dwcp.client import Client
 from dwcp.errors import BadCluster
-from dwcp.rights import rights_text
-from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.records import ClientIdentity
-from dwcp.wire.sites import rights_in
+from dwcp.kv.rights import rights_text
 from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.keys import Keyring
 from dwcp_operator.cluster.observer import Observer
@@ -31,13 +28,16 @@ from dwcp_operator.cluster.orders import post_order
 from dwcp_operator.errors import ActionError
 from dwcp_operator.plan.clients import client_changes
 from dwcp_operator.plan.desired_state import rollout
-from dwcp_operator.plan.differences import setting_changes
 from dwcp_operator.plan.settings import protocol_for, settings_of
 from dwcp_operator.platform import Platform
 from dwcp_operator.resource.access import ClientStatus, replacement_request, rotation_annotation
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.events import EventReason
 from dwcp_operator.status.phrases import listed
+from dwcp_protocol.messages.epoch_chain import RecordChain
+from dwcp_protocol.messages.records import ClientIdentity
+from dwcp_protocol.messages.sites import rights_in
+from dwcp_runtime.text.differences import setting_changes
 
 RIGHTS_LENGTH_MAX: Final = 1024
 

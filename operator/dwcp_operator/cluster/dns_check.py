@@ -14,9 +14,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from dwcp.net.dial import host_of
-from dwcp.net.resolve import look_up, lookup_problem
 from dwcp_operator.plan.observation import MemberObserved
+from dwcp_runtime.net.dial import host_of
+from dwcp_runtime.net.resolve import look_up, lookup_problem
 
 PATIENCE_S: Final = 8.0
 """How long lookups must fail before we warn. This lets libc retry a lost query (after 5 s)."""

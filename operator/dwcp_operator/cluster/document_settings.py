@@ -17,7 +17,7 @@ from typing import Final
 
 from dwcp import errors
 from dwcp.client import Client
-from dwcp.wire.documents.strategies import DocumentSettings
+from dwcp_protocol.messages.documents.strategies import DocumentSettings
 
 RETRY_S: Final = 5.0
 RECHECK_S: Final = 300.0

@@ -14,9 +14,6 @@ from typing import Final
 
 import msgspec
 
-from dwcp.net.member_client import MemberError
-from dwcp.wire.epoch_chain import Invitation, PackedRecords, RecordChain
-from dwcp.wire.records import Member, invitation_claim
 from dwcp_operator.cluster.admin_key import AdminKey
 from dwcp_operator.cluster.clients import Clients
 from dwcp_operator.cluster.genesis import Genesis, member_of
@@ -37,7 +34,10 @@ from dwcp_operator.platform import Platform
 from dwcp_operator.status.events import EventReason
 from dwcp_operator.status.phrases import activities
 from dwcp_operator.status.situation import Situation
-from dwcp_runtime.wire import admin_orders as changes
+from dwcp_protocol.cluster import admin_orders as changes
+from dwcp_protocol.messages.epoch_chain import Invitation, PackedRecords, RecordChain
+from dwcp_protocol.messages.records import Member, invitation_claim
+from dwcp_runtime.net.member_client import MemberError
 
 FAILURES: Final = (ActionError, MemberError, OSError)
 """Errors that affect only one step. The step is retried in the next round."""

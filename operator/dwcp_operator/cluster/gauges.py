@@ -18,7 +18,7 @@ from dwcp_operator.status.cluster_status import (
 from dwcp_operator.status.conditions import spread_level
 from dwcp_operator.status.events import votes_needed
 from dwcp_operator.status.situation import Situation
-from dwcp_runtime.expiry import Validity
+from dwcp_runtime.tls.expiry import Validity
 
 
 class ClusterGauges:

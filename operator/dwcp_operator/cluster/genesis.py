@@ -18,11 +18,17 @@ from dataclasses import replace
 
 import msgspec
 
-from dwcp.directory import EPOCHS_FILE, GENESIS_FILE
-from dwcp.identity import Ed25519Signer, Ed25519Verifier
-from dwcp.wire.constants import CLUSTER_VERSION, CLUSTER_VERSION_MIN
-from dwcp.wire.epoch_chain import RecordChain, read_records, records_file
-from dwcp.wire.records import (
+from dwcp_operator.cluster.keys import Keyring, site_public_key
+from dwcp_operator.errors import ActionError, StoreError
+from dwcp_operator.plan.clients import next_client
+from dwcp_operator.plan.observation import GenesisHeld, ObservedMembership
+from dwcp_operator.plan.site import Standing
+from dwcp_operator.platform import Platform
+from dwcp_operator.resource.cluster import ClusterStatus, MembershipStatus
+from dwcp_operator.resource.secret_ids import SITE
+from dwcp_protocol.messages.constants import CLUSTER_VERSION, CLUSTER_VERSION_MIN
+from dwcp_protocol.messages.epoch_chain import RecordChain, read_records, records_file
+from dwcp_protocol.messages.records import (
     ClientIdentity,
     EpochRecord,
     Identity,
@@ -36,15 +42,9 @@ from dwcp.wire.records import (
     is_complete,
     start_hash,
 )
-from dwcp.wire.signing import ZERO_HASH
-from dwcp_operator.cluster.keys import Keyring, site_public_key
-from dwcp_operator.errors import ActionError, StoreError
-from dwcp_operator.plan.clients import next_client
-from dwcp_operator.plan.observation import GenesisHeld, ObservedMembership
-from dwcp_operator.plan.site import Standing
-from dwcp_operator.platform import Platform
-from dwcp_operator.resource.cluster import ClusterStatus, MembershipStatus
-from dwcp_operator.resource.secret_ids import SITE
+from dwcp_protocol.messages.signing import ZERO_HASH
+from dwcp_runtime.files.client_directory import EPOCHS_FILE, GENESIS_FILE
+from dwcp_runtime.identity import Ed25519Signer, Ed25519Verifier
 
 
 class Genesis:

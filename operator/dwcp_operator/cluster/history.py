@@ -19,15 +19,15 @@ from typing import Final
 
 import msgspec
 
-from dwcp.wire.quorum import agreed_highest, faults
-from dwcp.wire.status import HistoryQuery
 from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.errors import StoreError
 from dwcp_operator.plan.agreement import verified_reports
 from dwcp_operator.plan.history import loss_message, next_history
 from dwcp_operator.plan.observation import Observed
 from dwcp_operator.platform import Platform
-from dwcp_runtime.wire.verified_history import HISTORY_FILE, VerifiedHistory
+from dwcp_protocol.cluster.verified_history import HISTORY_FILE, VerifiedHistory
+from dwcp_protocol.messages.quorum import agreed_highest, faults
+from dwcp_protocol.messages.status import HistoryQuery
 
 IDLE_FACTOR: Final = 30
 """While no client writes, the interval between saves is multiplied by this factor.

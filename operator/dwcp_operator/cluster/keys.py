@@ -23,13 +23,13 @@ import secrets
 from dataclasses import dataclass
 from typing import Final
 
-from dwcp.identity import Ed25519Signer
 from dwcp_operator.errors import StoreError
 from dwcp_operator.platform import Platform
 from dwcp_operator.resource.cluster import ClusterStatus
 from dwcp_operator.resource.secret_ids import ADMIN, NEXT_ADMIN_FILE, SITE, SecretId
 from dwcp_operator.secret_store import Secret, new_key
 from dwcp_operator.status.events import EventReason
+from dwcp_runtime.identity import Ed25519Signer
 
 TOKEN_BYTES: Final = 32
 

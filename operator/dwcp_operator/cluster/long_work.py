@@ -13,11 +13,11 @@ import math
 from dataclasses import replace
 from typing import Final
 
-from dwcp.wire.quorum import quorum
-from dwcp.wire.status import COPYING_STATE, plain
 from dwcp_operator.plan.agreement import Agreement, agreement, verified_reports
 from dwcp_operator.plan.departures import is_caught_up_voter
 from dwcp_operator.plan.observation import LongWork, MemberObserved, Observed
+from dwcp_protocol.messages.quorum import quorum
+from dwcp_protocol.messages.status import COPYING_STATE, plain
 from dwcp_runtime.progress import Progress, ProgressMeter
 
 SILENCE_S_MAX: Final = 10.0

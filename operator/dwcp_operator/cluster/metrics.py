@@ -13,8 +13,8 @@ from prometheus_client import Counter, Gauge, Histogram, generate_latest
 
 from dwcp_operator.status.impairments import Impairment
 from dwcp_operator.status.phrases import listed
-from dwcp_runtime.expiry import Validity
-from dwcp_runtime.metrics import new_registry
+from dwcp_runtime.server.metrics import new_registry
+from dwcp_runtime.tls.expiry import Validity
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 _BUCKETS: Final = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0)

@@ -19,12 +19,6 @@ from typing import Final, NamedTuple
 
 import aiohttp
 
-from dwcp.identity import Ed25519Verifier
-from dwcp.net.deltas import RecentAnswers
-from dwcp.net.member_client import MemberError, checked_genesis, follow_chain
-from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain
-from dwcp.wire.records import Identity, Member, SignedGenesis, is_complete
-from dwcp.wire.status import DISK_IS_FULL, StatusView
 from dwcp_operator.cluster.dns_check import DnsCheck
 from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.history import HistoryKeeper
@@ -46,9 +40,15 @@ from dwcp_operator.plan.observation import (
     Volume,
 )
 from dwcp_operator.platform import Platform
-from dwcp_runtime.expiry import time_text
+from dwcp_protocol.messages.epoch_chain import CertifiedRecord, RecordChain
+from dwcp_protocol.messages.records import Identity, Member, SignedGenesis, is_complete
+from dwcp_protocol.messages.status import DISK_IS_FULL, StatusView
+from dwcp_runtime.identity import Ed25519Verifier
+from dwcp_runtime.net.deltas import RecentAnswers
+from dwcp_runtime.net.member_client import MemberError, checked_genesis, follow_chain
 from dwcp_runtime.progress import Progress
-from dwcp_runtime.waiting import wait_at_most
+from dwcp_runtime.server.waiting import wait_at_most
+from dwcp_runtime.tls.expiry import time_text
 
 LATE_PATIENCE_S: Final = 0.05
 """How long a round waits for a member that was late last time.

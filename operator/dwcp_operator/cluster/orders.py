@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp.wire.constants import VALID_MS
 from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.observer import Observer
 from dwcp_operator.cluster.probe import post_to_all
 from dwcp_operator.errors import ActionError
-from dwcp_runtime.wire.admin_orders import signed_order
+from dwcp_protocol.cluster.admin_orders import signed_order
+from dwcp_protocol.messages.constants import VALID_MS
 
 
 async def post_order(genesis: Genesis, observer: Observer, **changes: object) -> None:

@@ -31,22 +31,22 @@ from typing import Final, NamedTuple
 import aiohttp
 import msgspec
 
-from dwcp.identity import Ed25519Verifier
-from dwcp.net import dial
-from dwcp.net.deltas import RecentAnswers
-from dwcp.net.member_client import MemberError, ask_all, contained
-from dwcp.net.resolve import dns_problem
-from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.records import Member, SignedGenesis, is_complete
-from dwcp.wire.sites import Policy, Site, SiteList
 from dwcp_operator.cluster.polls import Polls
 from dwcp_operator.cluster.probe import Probe, remote_probe
 from dwcp_operator.plan.notices import Heard
 from dwcp_operator.plan.site import Standing
 from dwcp_operator.resource.sites import slot_urls
-from dwcp_runtime.addresses import split_address
-from dwcp_runtime.wire.notices import read_notice
-from dwcp_runtime.wire.site_rules import names_problem
+from dwcp_protocol.cluster.notices import read_notice
+from dwcp_protocol.cluster.site_rules import names_problem
+from dwcp_protocol.messages.epoch_chain import RecordChain
+from dwcp_protocol.messages.records import Member, SignedGenesis, is_complete
+from dwcp_protocol.messages.sites import Policy, Site, SiteList
+from dwcp_runtime.identity import Ed25519Verifier
+from dwcp_runtime.net import dial
+from dwcp_runtime.net.addresses import split_address
+from dwcp_runtime.net.deltas import RecentAnswers
+from dwcp_runtime.net.member_client import MemberError, ask_all, contained
+from dwcp_runtime.net.resolve import dns_problem
 
 ASK_EVERY_S: Final = 0.4
 NEW_POLICY_PATIENCE_S: Final = 1.0

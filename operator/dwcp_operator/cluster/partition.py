@@ -18,9 +18,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Final
 
-from dwcp.wire.quorum import quorum
-from dwcp.wire.records import Trust
 from dwcp_operator.plan.observation import MemberObserved
+from dwcp_protocol.messages.quorum import quorum
+from dwcp_protocol.messages.records import Trust
 
 PATIENCE_MS_MIN: Final = 2000
 """The minimum timeout. The latest answer of a distant but healthy member can be a second old."""

@@ -11,9 +11,9 @@ from typing import Final
 
 from dwcp import errors
 from dwcp.client import Client
-from dwcp.keys import prefix_end
-from dwcp.rights import keys_text
-from dwcp.wire.sites import Policy
+from dwcp.kv.rights import keys_text
+from dwcp_protocol.keys import prefix_end
+from dwcp_protocol.messages.sites import Policy
 
 _RULE: Final = "data outside spec.policy.prefixes becomes read-only"
 

@@ -20,19 +20,16 @@ from typing import Final
 import aiohttp
 import msgspec
 
-from dwcp.identity import Ed25519Verifier
-from dwcp.net.deltas import RecentAnswers
-from dwcp.net.member_client import (
-    BRIEF_BYTES_MAX,
-    MemberClient,
-    MemberError,
-    StartingError,
-    ask_all,
-    checked_genesis,
+from dwcp_operator.plan.observation import EvidenceSeen, Report
+from dwcp_protocol.cluster.notices import (
+    NONCE_HEADER,
+    NOTICE_BYTES_MAX,
+    NOTICE_PATH,
+    put_signing_bytes,
 )
-from dwcp.net.tls import pinned
-from dwcp.wire.decoders import canonical_decoder_of, json_decoder_of
-from dwcp.wire.records import (
+from dwcp_protocol.cluster.rekey import NextKey, next_key_fault, request_key
+from dwcp_protocol.messages.decoders import canonical_decoder_of, json_decoder_of
+from dwcp_protocol.messages.records import (
     NO_ADMIN,
     PREVIOUS_RELEASE,
     EpochRecord,
@@ -42,12 +39,20 @@ from dwcp.wire.records import (
     genesis_claim,
     scope_of,
 )
-from dwcp.wire.signing import Signer
-from dwcp.wire.status import HistoryQuery, StatusView, counted_evidence, plain
-from dwcp_operator.plan.observation import EvidenceSeen, Report
+from dwcp_protocol.messages.signing import Signer
+from dwcp_protocol.messages.status import HistoryQuery, StatusView, counted_evidence, plain
+from dwcp_runtime.identity import Ed25519Verifier
+from dwcp_runtime.net.deltas import RecentAnswers
+from dwcp_runtime.net.member_client import (
+    BRIEF_BYTES_MAX,
+    MemberClient,
+    MemberError,
+    StartingError,
+    ask_all,
+    checked_genesis,
+)
 from dwcp_runtime.progress import Progress
-from dwcp_runtime.wire.notices import NONCE_HEADER, NOTICE_BYTES_MAX, NOTICE_PATH, put_signing_bytes
-from dwcp_runtime.wire.rekey import NextKey, next_key_fault, request_key
+from dwcp_runtime.tls.trust import pinned
 
 NEARBY_S_MAX: Final = 2.0
 """The timeout for our own site's replicas. It is short, because probes delay the reconcile loop."""

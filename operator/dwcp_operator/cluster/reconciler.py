@@ -26,11 +26,6 @@ from typing import Final
 import aiohttp
 
 from dwcp.errors import BadCluster
-from dwcp.limits import Backoff
-from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.quorum import agreed_highest
-from dwcp.wire.records import old_version_problem
-from dwcp.wire.sites import Policy
 from dwcp_operator.cluster.certificates import certificate_concerns, certificate_status
 from dwcp_operator.cluster.document_settings import AgreedSettings
 from dwcp_operator.cluster.executor import Executor
@@ -76,7 +71,12 @@ from dwcp_operator.status.sites import policy_status, site_concerns, with_sites
 from dwcp_operator.status.situation import Situation, situation
 from dwcp_operator.status.summary import STARTING, WORKING
 from dwcp_operator.status.verdict import Reason
-from dwcp_runtime.waiting import wait_at_most
+from dwcp_protocol.limits import Backoff
+from dwcp_protocol.messages.epoch_chain import RecordChain
+from dwcp_protocol.messages.quorum import agreed_highest
+from dwcp_protocol.messages.records import old_version_problem
+from dwcp_protocol.messages.sites import Policy
+from dwcp_runtime.server.waiting import wait_at_most
 
 RESYNC_S: Final = 10.0
 RESYNC_SETTLED_S: Final = 120.0

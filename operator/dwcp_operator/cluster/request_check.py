@@ -25,10 +25,10 @@ from typing import Final
 
 from dwcp import errors
 from dwcp.client import Client
-from dwcp.limits import Allowance, Backoff
-from dwcp.wire.codes import Code
-from dwcp.wire.operations import LeaseKeepAliveRequest
 from dwcp_operator.plan.observation import RequestResult
+from dwcp_protocol.limits import Allowance, Backoff
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.operations import LeaseKeepAliveRequest
 
 PROBE: Final = LeaseKeepAliveRequest(0)
 """The test request. It renews a lease that cannot exist.

@@ -30,30 +30,6 @@ import aiohttp
 import msgspec
 from msgspec.structs import replace
 
-from dwcp.identity import Ed25519Verifier
-from dwcp.net.http import open_session
-from dwcp.net.member_client import MemberError
-from dwcp.wire.constants import VALID_MS
-from dwcp.wire.records import (
-    NO_ADMIN,
-    AdminChange,
-    EpochRecord,
-    Member,
-    SignedGenesis,
-    check_genesis,
-)
-from dwcp.wire.signing import SIGNATURE_BYTES, ZERO_HASH
-from dwcp.wire.sites import (
-    Approval,
-    Policy,
-    SiteClient,
-    SiteList,
-    SiteMember,
-    SitesOrder,
-    client_claim,
-    sites_of,
-)
-from dwcp.wire.status import plain
 from dwcp_operator.cluster.genesis import Genesis, highest_version, member_of
 from dwcp_operator.cluster.keys import Keyring
 from dwcp_operator.cluster.observer import Observer
@@ -73,9 +49,33 @@ from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.events import EventReason
 from dwcp_operator.status.sites import pending_text
 from dwcp_operator.status.verdict import Reason
+from dwcp_protocol.cluster.notices import Notice, sign_notice
+from dwcp_protocol.cluster.site_rules import approvals_missing, order_problem
+from dwcp_protocol.messages.constants import VALID_MS
+from dwcp_protocol.messages.records import (
+    NO_ADMIN,
+    AdminChange,
+    EpochRecord,
+    Member,
+    SignedGenesis,
+    check_genesis,
+)
+from dwcp_protocol.messages.signing import SIGNATURE_BYTES, ZERO_HASH
+from dwcp_protocol.messages.sites import (
+    Approval,
+    Policy,
+    SiteClient,
+    SiteList,
+    SiteMember,
+    SitesOrder,
+    client_claim,
+    sites_of,
+)
+from dwcp_protocol.messages.status import plain
+from dwcp_runtime.identity import Ed25519Verifier
+from dwcp_runtime.net.http import open_session
+from dwcp_runtime.net.member_client import MemberError
 from dwcp_runtime.progress import STALL_S
-from dwcp_runtime.wire.notices import Notice, sign_notice
-from dwcp_runtime.wire.site_rules import approvals_missing, order_problem
 
 RENEW_MS: Final = 5000
 """How often a notice is renewed if nothing has changed."""

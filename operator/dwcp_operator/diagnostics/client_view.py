@@ -23,18 +23,10 @@ import msgspec
 
 from dwcp import errors
 from dwcp.client import client_of
-from dwcp.directory import REPLACED_MEMBERS_ADVICE, new_genesis_in, read_directory, verified_genesis
-from dwcp.identity import Ed25519Verifier
-from dwcp.learned_records import save_new_members
-from dwcp.net.deltas import RecentAnswers
-from dwcp.net.http import open_session
-from dwcp.net.member_client import ask_all, ask_statuses, clients_of, follow_chain
-from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.sites import sites_of
-from dwcp_operator.admin.directory import load_trust
-from dwcp_operator.admin.epochs import refuse_strangers
-from dwcp_operator.admin.errors import NoClusterError, StrangersError
+from dwcp.driver.learned_records import save_new_members
+from dwcp_maintenance.admin.directory import load_trust
+from dwcp_maintenance.admin.epochs import refuse_strangers
+from dwcp_maintenance.admin.errors import NoClusterError, StrangersError
 from dwcp_operator.cluster.observer import utc_now
 from dwcp_operator.cluster.probe import NEARBY_S_MAX, Probe, remote_probe
 from dwcp_operator.cluster.request_check import PROBE, REQUEST_TIMEOUTS, TIMEOUT_MS_MIN, as_proof
@@ -51,6 +43,19 @@ from dwcp_operator.status.sites import site_status
 from dwcp_operator.status.situation import Situation, situation
 from dwcp_operator.status.summary import ABOUT_MISSING_MEMBERS
 from dwcp_operator.status.verdict import Reason
+from dwcp_protocol.messages.epoch_chain import RecordChain
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.sites import sites_of
+from dwcp_runtime.files.client_directory import (
+    REPLACED_MEMBERS_ADVICE,
+    new_genesis_in,
+    read_directory,
+    verified_genesis,
+)
+from dwcp_runtime.identity import Ed25519Verifier
+from dwcp_runtime.net.deltas import RecentAnswers
+from dwcp_runtime.net.http import open_session
+from dwcp_runtime.net.member_client import ask_all, ask_statuses, clients_of, follow_chain
 
 CHECK_EVERY_S: Final = 10.0
 """How long we reuse the result of a successful test request.

@@ -19,10 +19,10 @@ from typing import Any, Final
 
 import psutil
 
-from dwcp.wire.constants import STATE_FORMAT
-from dwcp_operator.admin.errors import AdminError, NoClusterError
+from dwcp_maintenance.admin.errors import AdminError, NoClusterError
 from dwcp_operator.cluster.freshness import status_to_show
 from dwcp_operator.errors import StoreError, UnreadableError
+from dwcp_protocol.messages.constants import STATE_FORMAT
 
 LOCAL_AGE_S_MAX: Final = 2.5
 """The age at which the status file becomes stale.

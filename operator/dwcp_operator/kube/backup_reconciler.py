@@ -32,8 +32,6 @@ from typing import Any, Final
 import msgspec
 from pydantic import ValidationError
 
-from dwcp.identity import Ed25519Signer, Ed25519Verifier
-from dwcp.wire.audit import NO_ARCHIVE
 from dwcp_operator.cluster.freshness import is_renewal_due
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.observer import utc_now
@@ -66,7 +64,9 @@ from dwcp_operator.resource.backups import (
 )
 from dwcp_operator.resource.secret_ids import ADMIN, SITE
 from dwcp_operator.status.verdict import Verdict
-from dwcp_runtime.wire.backup import Permit
+from dwcp_protocol.cluster.backup import Permit
+from dwcp_protocol.messages.audit import NO_ARCHIVE
+from dwcp_runtime.identity import Ed25519Signer, Ed25519Verifier
 
 POLL_S: Final = 1.0
 IDLE_S: Final = 30.0

@@ -15,8 +15,8 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from cronsim import CronSim, CronSimError
 
-from dwcp.limits import Backoff
-from dwcp_operator.backups.runs import grace_s
+from dwcp_maintenance.backups.runs import grace_s
+from dwcp_protocol.limits import Backoff
 
 RETRY: Final = Backoff(10_000, 600_000)
 CLOCK_SKEW_S_MAX: Final = 30

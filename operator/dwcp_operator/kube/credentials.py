@@ -16,7 +16,7 @@ from dwcp_operator.kube.objects.names import CLUSTER_ID_LABEL, CLUSTER_LABEL, Ob
 from dwcp_operator.kube.snapshot import KubeSnapshot
 from dwcp_operator.resource.secret_ids import SecretId
 from dwcp_operator.secret_store import MISSING, Secret
-from dwcp_runtime.expiry import Validity, validity_of
+from dwcp_runtime.tls.expiry import Validity, validity_of
 
 
 def as_secret(subject: Subject, name: SecretId, held: Object | None) -> Secret:

@@ -34,7 +34,7 @@ from dwcp_operator.resource.secret_ids import SecretId
 from dwcp_operator.resource.services import NAMES_MAX
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.events import EventKind, EventReason
-from dwcp_runtime.addresses import join_address
+from dwcp_runtime.net.addresses import join_address
 from dwcp_runtime.progress import charged_s
 
 

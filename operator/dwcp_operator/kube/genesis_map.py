@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp.wire.epoch_chain import read_records
-from dwcp.wire.records import EpochRecord, decode_genesis, has_other_format
 from dwcp_operator.kube.objects import genesis, secrets
 from dwcp_operator.kube.objects.names import (
     Object,
 )
-from dwcp_runtime.wire.verified_history import VerifiedHistory
+from dwcp_protocol.cluster.verified_history import VerifiedHistory
+from dwcp_protocol.messages.epoch_chain import read_records
+from dwcp_protocol.messages.records import EpochRecord, decode_genesis, has_other_format
 
 
 def records_in(config_map: Object | None) -> list[EpochRecord] | None:

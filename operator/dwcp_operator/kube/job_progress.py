@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import Final
 
-from dwcp.net.http import http_session
-from dwcp.net.member_client import BRIEF_BYTES_MAX, MemberClient, MemberError
-from dwcp.wire.decoders import json_decoder_of
-from dwcp_operator.backups.pod_progress import PodProgress
+from dwcp_maintenance.backups.pod_progress import PodProgress
 from dwcp_operator.cluster.probe import NEARBY_S_MAX
 from dwcp_operator.kube.objects.backup import DEADLINE_S
 from dwcp_operator.kube.objects.names import PROGRESS_PORT, Object
-from dwcp_runtime.addresses import join_address
+from dwcp_protocol.messages.decoders import json_decoder_of
+from dwcp_runtime.net.addresses import join_address
+from dwcp_runtime.net.http import http_session
+from dwcp_runtime.net.member_client import BRIEF_BYTES_MAX, MemberClient, MemberError
 
 ASK_EVERY_S: Final = 5.0
 """Each new answer costs a write of the status."""

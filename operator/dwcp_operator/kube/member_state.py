@@ -27,7 +27,7 @@ from dwcp_operator.kube.objects.storage import blank_generation
 from dwcp_operator.kube.snapshot import KubeSnapshot
 from dwcp_operator.plan.observation import Cause, CauseReason, MemberObserved, NodeState, Volume
 from dwcp_operator.resource.rules import size_bytes
-from dwcp_runtime.addresses import join_address
+from dwcp_runtime.net.addresses import join_address
 
 GROWS_ONLINE_MS: Final = 180_000
 """How long we wait for a volume to grow before we restart its Pod.

@@ -26,7 +26,6 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from dwcp.limits import Backoff
 from dwcp_operator.kube.api import CLAIM, POD
 from dwcp_operator.kube.causes import age_s
 from dwcp_operator.kube.nodes import REQUIRED, KubeNode
@@ -37,6 +36,7 @@ from dwcp_operator.kube.snapshot import KubeSnapshot
 from dwcp_operator.kube.volumes import KubeVolume
 from dwcp_operator.plan.observation import CauseReason, MemberObserved, Node, NodeState, Reach
 from dwcp_operator.plan.placement import Place
+from dwcp_protocol.limits import Backoff
 
 PLACE: Final = "dwcp.dev/place"
 """Annotation: the place to which a Pod is pinned."""

@@ -26,7 +26,6 @@ from typing import Final
 import aiohttp
 from pydantic import ValidationError
 
-from dwcp.directory import AUTHORITY_FILE, CLIENT_KEY_FILE, EPOCHS_FILE, GENESIS_FILE
 from dwcp_operator.cluster.keys import Keyring
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.observer import utc_now
@@ -95,6 +94,12 @@ from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.events import EventKind, EventReason
 from dwcp_operator.status.readiness import unusable
 from dwcp_operator.status.situation import Situation
+from dwcp_runtime.files.client_directory import (
+    AUTHORITY_FILE,
+    CLIENT_KEY_FILE,
+    EPOCHS_FILE,
+    GENESIS_FILE,
+)
 
 EPOCHS_BYTES_MAX: Final = 950_000
 """The size limit for the epoch records. They must fit into a Secret, which holds one megabyte."""

@@ -25,7 +25,6 @@ from typing import Final, NoReturn
 import aiohttp
 from pydantic import ValidationError
 
-from dwcp.wire.records import EpochRecord
 from dwcp_operator.cluster.freshness import is_renewal_due
 from dwcp_operator.cluster.observer import utc_now
 from dwcp_operator.errors import ActionError, RefusedError, UndecidedError
@@ -69,7 +68,8 @@ from dwcp_operator.resource.sites import PolicyOrigin
 from dwcp_operator.status.cluster_status import has_quorum
 from dwcp_operator.status.events import EventReason
 from dwcp_operator.status.readiness import unusable
-from dwcp_runtime.wire.verified_history import VerifiedHistory
+from dwcp_protocol.cluster.verified_history import VerifiedHistory
+from dwcp_protocol.messages.records import EpochRecord
 
 _STOPPING: Final = "the members are stopping, so that their volumes can be read"
 _SUMMARIES: Final[dict[Phase, str]] = {

@@ -17,9 +17,6 @@ from typing import Final, NamedTuple
 import aiohttp
 import msgspec
 
-from dwcp.net.member_client import BRIEF_BYTES_MAX, MemberClient, MemberError
-from dwcp.wire.decoders import canonical_decoder_of
-from dwcp.wire.records import Origin
 from dwcp_operator.cluster.probe import NEARBY_S_MAX
 from dwcp_operator.errors import ActionError, StoreError
 from dwcp_operator.kube import recovery
@@ -36,8 +33,11 @@ from dwcp_operator.plan.observation import Source
 from dwcp_operator.plan.settings import restore_problem
 from dwcp_operator.platform import ServedBackup
 from dwcp_operator.resource.recovery import TEXT_LENGTH_MAX, RecoveryRequest
-from dwcp_runtime.certificates import pinning_context
-from dwcp_runtime.self_signed import make_certificate_pem, make_key_pem
+from dwcp_protocol.messages.decoders import canonical_decoder_of
+from dwcp_protocol.messages.records import Origin
+from dwcp_runtime.net.member_client import BRIEF_BYTES_MAX, MemberClient, MemberError
+from dwcp_runtime.tls.certificates import pinning_context
+from dwcp_runtime.tls.self_signed import make_certificate_pem, make_key_pem
 
 _FILES: Final = {f"{side}.{part}" for side in (SERVER, MEMBER) for part in ("key", "crt")}
 

@@ -24,8 +24,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from dwcp.wire.quorum import quorum
-from dwcp.wire.records import OTHER_FORMAT, EpochRecord
 from dwcp_operator.errors import UndecidedError, UnreadableError
 from dwcp_operator.kube.api import CLAIM, CONFIG_MAP, SECRET, KubeApi
 from dwcp_operator.kube.genesis_map import is_other_format, records_in, verified_history
@@ -48,6 +46,8 @@ from dwcp_operator.kube.objects.storage import is_original, is_replaced, is_unus
 from dwcp_operator.plan.adoption import Doubt, NewResource, Retained, decide
 from dwcp_operator.resource.cluster import BOOTSTRAP_ANNOTATION
 from dwcp_operator.resource.recovery import RecoverySource
+from dwcp_protocol.messages.quorum import quorum
+from dwcp_protocol.messages.records import OTHER_FORMAT, EpochRecord
 
 
 class _Decision(NamedTuple):

@@ -13,8 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from dwcp.wire.records import decode_genesis
-from dwcp_operator.backups.first_revision import lowest_revision
+from dwcp_maintenance.backups.first_revision import lowest_revision
 from dwcp_operator.errors import RefusedError
 from dwcp_operator.kube import credentials
 from dwcp_operator.kube.api import CONFIG_MAP, KubeApi
@@ -26,6 +25,7 @@ from dwcp_operator.plan.site import first_policy_problem
 from dwcp_operator.resource.recovery import RecoveryBackup, SiteSource
 from dwcp_operator.resource.secret_ids import SITE
 from dwcp_operator.resource.sites import SharedPolicy
+from dwcp_protocol.messages.records import decode_genesis
 
 
 async def checked_source(

@@ -28,7 +28,7 @@ from dwcp_operator.resource.sites import slot_urls
 from dwcp_operator.secret_store import new_key
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.verdict import Reason
-from dwcp_runtime.wire.site_rules import is_address
+from dwcp_protocol.cluster.site_rules import is_address
 
 
 async def prepared(writer: Writer, snapshot: KubeSnapshot) -> KubeSnapshot:

@@ -13,7 +13,6 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from dataclasses import replace
 
-from dwcp.wire.records import EpochRecord
 from dwcp_operator.errors import StoreError
 from dwcp_operator.kube import retained
 from dwcp_operator.kube.api import (
@@ -43,6 +42,7 @@ from dwcp_operator.kube.writer import Writer
 from dwcp_operator.resource.recovery import RecoverySource
 from dwcp_operator.resource.secret_ids import ADMIN, NEXT_ADMIN_FILE, SITE, SecretId
 from dwcp_operator.secret_store import Secret, new_key
+from dwcp_protocol.messages.records import EpochRecord
 
 
 def unfinished(raw: Object) -> RecoverySource | None:

@@ -15,7 +15,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from dwcp_runtime.garbage_collection import collect_rarely
+from dwcp_runtime.server.garbage_collection import collect_rarely
 
 if __name__ == "__main__":
     # Do this before the other imports. Otherwise garbage collection would take a tenth of the

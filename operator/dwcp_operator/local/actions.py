@@ -12,7 +12,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-from dwcp.net.http import http_session
 from dwcp_console.actions import Action, ActionOffer, ActionPreview
 from dwcp_operator.cluster.actions import (
     APPLIED,
@@ -28,6 +27,7 @@ from dwcp_operator.local.control import read_only_platform
 from dwcp_operator.local.errors import LocalError
 from dwcp_operator.local.layout import open_layout
 from dwcp_operator.resource.manifest import ManifestError
+from dwcp_runtime.net.http import http_session
 
 
 class LocalActions:
@@ -72,7 +72,7 @@ class LocalActions:
     def _back_up(self) -> str:
         """Take a backup in a child process, because verification needs a lot of memory."""
         self._backups.mkdir(exist_ok=True, mode=0o700)
-        module = (sys.executable, "-P", "-m", "dwcp_operator.backups")
+        module = (sys.executable, "-P", "-m", "dwcp_maintenance.backups")
         command = [*module, str(self._layout.root), str(self._backups)]
         done = subprocess.run(command, capture_output=True, text=True, check=False)  # noqa: S603
         if done.returncode != 0:

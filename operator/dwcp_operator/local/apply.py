@@ -20,7 +20,6 @@ from dataclasses import dataclass
 import msgspec
 from pydantic import ValidationError
 
-from dwcp import system
 from dwcp_operator.local import merge
 from dwcp_operator.local.errors import (
     RefusedChangeError,
@@ -34,7 +33,8 @@ from dwcp_operator.resource.cluster import (
     DWCPCluster,
 )
 from dwcp_operator.secret_store import new_key
-from dwcp_runtime.files import replace_file, write_once
+from dwcp_runtime import system
+from dwcp_runtime.files.atomic import replace_file, write_once
 from dwcp_runtime.progress import OnProgress, ignore_progress
 
 

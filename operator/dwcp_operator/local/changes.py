@@ -23,10 +23,6 @@ from typing import Any
 from msgspec.structs import asdict
 from pydantic import ValidationError
 
-from dwcp.identity import Ed25519Signer
-from dwcp.wire.rights import (
-    ClientRights,
-)
 from dwcp_operator.cluster.changes import (
     ChangeError,
     ClusterChange,
@@ -47,6 +43,10 @@ from dwcp_operator.local.status_file import read_status
 from dwcp_operator.resource.access import replacement_request, rotation_annotation
 from dwcp_operator.resource.cluster import ROTATE_ADMIN_KEY_ANNOTATION, DWCPCluster
 from dwcp_operator.resource.rules import FIRST_CLIENT
+from dwcp_protocol.messages.rights import (
+    ClientRights,
+)
+from dwcp_runtime.identity import Ed25519Signer
 from dwcp_runtime.progress import ignore_progress
 
 

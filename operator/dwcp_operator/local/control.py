@@ -22,18 +22,8 @@ from typing import Any, Final
 
 import psutil
 
-from dwcp.directory import (
-    CLIENT_KEY_FILE,
-    GENESIS_FILE,
-    new_genesis_in,
-    no_cluster,
-    read_directory,
-)
 from dwcp.errors import BadCluster
-from dwcp.identity import Ed25519Signer
-from dwcp.net.http import open_session
-from dwcp.trust_sources import stored_geneses
-from dwcp.wire.records import EpochRecord
+from dwcp.proofs.trust_sources import stored_geneses
 from dwcp_operator.cluster.changes import PROGRESS_S, Emit, StatusDeadline
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.observer import utc_now
@@ -71,9 +61,19 @@ from dwcp_operator.resource.cluster import ClusterStatus, DWCPCluster
 from dwcp_operator.status.cluster_status import available_reason, has_quorum
 from dwcp_operator.status.readiness import inconsistency_in, unusable
 from dwcp_operator.status.verdict import Reason
-from dwcp_runtime.files import PUBLIC, replace_file
-from dwcp_runtime.gitignore import ignore_key_file
-from dwcp_runtime.json_log import readable
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_runtime.files.atomic import PUBLIC, replace_file
+from dwcp_runtime.files.client_directory import (
+    CLIENT_KEY_FILE,
+    GENESIS_FILE,
+    new_genesis_in,
+    no_cluster,
+    read_directory,
+)
+from dwcp_runtime.files.gitignore import ignore_key_file
+from dwcp_runtime.identity import Ed25519Signer
+from dwcp_runtime.logs.json_log import readable
+from dwcp_runtime.net.http import open_session
 from dwcp_runtime.progress import PLAIN_LINE_S, ignore_progress
 
 DOWN_S_MAX: Final = 10.0

@@ -30,10 +30,7 @@ from typing import Final
 import msgspec
 import psutil
 
-from dwcp.directory import CLIENT_KEY_FILE, read_directory
 from dwcp.errors import BadCluster
-from dwcp.wire.rights import ClientRights, exceeds
-from dwcp.wire.sites import rights_in
 from dwcp_operator.local import ports
 from dwcp_operator.local.layout import Layout, open_layout, read_process
 from dwcp_operator.local.processes import (
@@ -47,7 +44,10 @@ from dwcp_operator.plan.backoff import restart_delay_ms
 from dwcp_operator.resource.cluster import ClusterSpec, DWCPCluster
 from dwcp_operator.resource.pods import tracing_variables
 from dwcp_operator.resource.rules import duration_ms
-from dwcp_runtime.files import replace_file
+from dwcp_protocol.messages.rights import ClientRights, exceeds
+from dwcp_protocol.messages.sites import rights_in
+from dwcp_runtime.files.atomic import replace_file
+from dwcp_runtime.files.client_directory import CLIENT_KEY_FILE, read_directory
 
 NAME: Final = "gateway"
 EXPOSE: Final = "DWCP_GATEWAY_EXPOSE"

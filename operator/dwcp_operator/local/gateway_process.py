@@ -32,11 +32,11 @@ from dwcp_console.site import GatewayHost
 from dwcp_gateway import process
 from dwcp_gateway.backend import PROGRESS_NOTIFY_MS
 from dwcp_gateway.backends import Backends
-from dwcp_runtime.addresses import split_address
-from dwcp_runtime.certificates import TlsFiles
-from dwcp_runtime.directory_watch import DirectoryWatch
-from dwcp_runtime.expiry import time_text, validity_of
-from dwcp_runtime.wire.last_backup import LAST_BACKUP_FILE, Backup
+from dwcp_protocol.cluster.last_backup import LAST_BACKUP_FILE, Backup
+from dwcp_runtime.files.directory_watch import DirectoryWatch
+from dwcp_runtime.net.addresses import split_address
+from dwcp_runtime.tls.certificates import TlsFiles
+from dwcp_runtime.tls.expiry import time_text, validity_of
 
 if TYPE_CHECKING:
     from dwcp_operator.local.actions import LocalActions

@@ -20,11 +20,6 @@ import msgspec
 import yaml
 from msgspec import Struct
 
-from dwcp import system
-from dwcp.directory import data_flag, no_cluster
-from dwcp.identity import Ed25519Signer, KeyFileError
-from dwcp.wire.constants import STATE_FORMAT
-from dwcp.wire.records import OTHER_FORMAT, old_version_problem
 from dwcp_operator.local import ports
 from dwcp_operator.local.errors import (
     AlreadyRunningError,
@@ -37,10 +32,15 @@ from dwcp_operator.resource.cluster import (
     DWCPCluster,
 )
 from dwcp_operator.resource.manifest import ManifestError, Problem, load_manifest
+from dwcp_protocol.messages.constants import STATE_FORMAT
+from dwcp_protocol.messages.records import OTHER_FORMAT, old_version_problem
 from dwcp_replica.durable.version_marker import marked_version
-from dwcp_runtime.addresses import join_address
-from dwcp_runtime.directory_watch import directory_id
-from dwcp_runtime.files import replace_file
+from dwcp_runtime import system
+from dwcp_runtime.files.atomic import replace_file
+from dwcp_runtime.files.client_directory import data_flag, no_cluster
+from dwcp_runtime.files.directory_watch import directory_id
+from dwcp_runtime.identity import Ed25519Signer, KeyFileError
+from dwcp_runtime.net.addresses import join_address
 
 
 class Layout:

@@ -10,8 +10,6 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp.directory import stored_records
-from dwcp.wire.records import EpochRecord, decode_genesis
 from dwcp_operator.local.errors import (
     RefusedChangeError,
 )
@@ -23,6 +21,8 @@ from dwcp_operator.resource.cluster import (
     ClusterSpec,
     DWCPCluster,
 )
+from dwcp_protocol.messages.records import EpochRecord, decode_genesis
+from dwcp_runtime.files.client_directory import stored_records
 
 
 def check_supported(wanted: DWCPCluster) -> None:

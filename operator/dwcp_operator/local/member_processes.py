@@ -24,7 +24,7 @@ from dwcp_operator.plan.backoff import (
     stuck_cause,
 )
 from dwcp_operator.plan.observation import Cause
-from dwcp_runtime.json_log import readable
+from dwcp_runtime.logs.json_log import readable
 
 STEADY_S: Final = 30.0
 """A member's restart backoff is reset after it has been ready for this long."""

@@ -17,7 +17,7 @@ import json
 from collections.abc import Iterator
 from typing import Any
 
-from dwcp.rights import rights_text
+from dwcp.kv.rights import rights_text
 from dwcp_operator.resource.access import ClientSpec
 
 Tree = dict[str, Any]

@@ -22,11 +22,9 @@ from typing import Final
 
 from aiohttp import web
 
-from dwcp.net.http import http_session
-from dwcp.net.member_client import MemberClient, MemberError
-from dwcp_operator.backups.local_deadline import backup_deadline_s
 from dwcp_operator.cluster.metrics import CONTENT_TYPE, OperatorMetrics
 from dwcp_operator.local import gateway, ports
+from dwcp_operator.local.backup_deadline import backup_deadline_s
 from dwcp_operator.local.errors import RefusedChangeError, StartFailedError
 from dwcp_operator.local.layout import Layout, open_layout, read_cluster
 from dwcp_operator.monitoring.files import (
@@ -37,9 +35,11 @@ from dwcp_operator.monitoring.files import (
     host_files,
 )
 from dwcp_operator.monitoring.scope import HOSTS
-from dwcp_runtime.addresses import inside_url, split_address
-from dwcp_runtime.files import replace_file
-from dwcp_runtime.http_server import HttpServer, runner_of
+from dwcp_runtime.files.atomic import replace_file
+from dwcp_runtime.net.addresses import inside_url, split_address
+from dwcp_runtime.net.http import http_session
+from dwcp_runtime.net.member_client import MemberClient, MemberError
+from dwcp_runtime.server.http_server import HttpServer, runner_of
 
 OFF: Final = "off"
 SCRAPE_BYTES_MAX: Final = 4 * 1024 * 1024

@@ -29,15 +29,11 @@ from typing import Final
 import msgspec
 from pydantic import ValidationError
 
-from dwcp.directory import EPOCHS_FILE, GENESIS_FILE
-from dwcp.wire.decoders import canonical_decoder_of
-from dwcp.wire.epoch_chain import read_records
-from dwcp.wire.records import Origin, decode_genesis, is_complete
-from dwcp_operator.backups.cluster_version import cluster_version_of
 from dwcp_operator.cluster.keys import Keyring, site_public_key
 from dwcp_operator.errors import ActionError, UnreadableError
 from dwcp_operator.local import merge, ports
 from dwcp_operator.local.apply import changing, replace_manifest
+from dwcp_operator.local.backup_version import cluster_version_of
 from dwcp_operator.local.errors import LocalError
 from dwcp_operator.local.gateway import GatewaySettings, gateway_settings
 from dwcp_operator.local.layout import ClusterFile, Layout, MemberPorts, open_layout, store_cluster
@@ -73,11 +69,21 @@ from dwcp_operator.secret_store import MISSING, Secret
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.events import EventKind, EventReason
 from dwcp_operator.status.situation import Situation
-from dwcp_runtime.addresses import inside_url, split_address
-from dwcp_runtime.files import PUBLIC, make_directory, replace_file, sync_directory, write_once
-from dwcp_runtime.large_files import remove_tree_gradually
-from dwcp_runtime.wire.backup import BackupDamagedError
-from dwcp_runtime.wire.verified_history import HISTORY_FILE
+from dwcp_protocol.cluster.backup import BackupDamagedError
+from dwcp_protocol.cluster.verified_history import HISTORY_FILE
+from dwcp_protocol.messages.decoders import canonical_decoder_of
+from dwcp_protocol.messages.epoch_chain import read_records
+from dwcp_protocol.messages.records import Origin, decode_genesis, is_complete
+from dwcp_runtime.files.atomic import (
+    PUBLIC,
+    make_directory,
+    replace_file,
+    sync_directory,
+    write_once,
+)
+from dwcp_runtime.files.client_directory import EPOCHS_FILE, GENESIS_FILE
+from dwcp_runtime.files.large_files import remove_tree_gradually
+from dwcp_runtime.net.addresses import inside_url, split_address
 
 IDENTITY_FILE: Final = "identity.key"
 WRITTEN_LAST: Final = "member.json"

@@ -12,7 +12,7 @@ import socket
 from collections.abc import Collection
 from typing import Final
 
-from dwcp.system import ephemeral_start
+from dwcp_runtime.system import ephemeral_start
 
 LOOPBACK: Final = "127.0.0.1"
 PORT_MIN: Final = 20_000

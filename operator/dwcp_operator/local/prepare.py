@@ -13,8 +13,6 @@ from __future__ import annotations
 import secrets
 from pathlib import Path
 
-from dwcp.wire.constants import STATE_FORMAT
-from dwcp.wire.records import CLUSTER_ID_BYTES
 from dwcp_operator.local import ports
 from dwcp_operator.local.apply import Announce, apply, as_applied, copy_with, prepare_restore
 from dwcp_operator.local.errors import (
@@ -39,8 +37,10 @@ from dwcp_operator.resource.cluster import (
 )
 from dwcp_operator.resource.manifest import load_manifest
 from dwcp_operator.secret_store import new_key
-from dwcp_runtime.files import DRAFTS, write_once
-from dwcp_runtime.gitignore import GITIGNORE, ignore_data_directory
+from dwcp_protocol.messages.constants import STATE_FORMAT
+from dwcp_protocol.messages.records import CLUSTER_ID_BYTES
+from dwcp_runtime.files.atomic import DRAFTS, write_once
+from dwcp_runtime.files.gitignore import GITIGNORE, ignore_data_directory
 from dwcp_runtime.progress import OnProgress, ignore_progress
 
 

@@ -24,12 +24,12 @@ from typing import Final
 
 import psutil
 
-from dwcp.system import boot_start
 from dwcp_operator.local.environment import server_environment
 from dwcp_operator.local.layout import ClusterFile, Layout, MemberPorts, SupervisorFile
-from dwcp_runtime.addresses import join_address, listen_host
-from dwcp_runtime.directory_watch import directory_id
-from dwcp_runtime.files import PUBLIC, replace_file
+from dwcp_runtime.files.atomic import PUBLIC, replace_file
+from dwcp_runtime.files.directory_watch import directory_id
+from dwcp_runtime.net.addresses import join_address, listen_host
+from dwcp_runtime.system import boot_start
 
 VERSION: Final = version("dwcp")
 REVISION: Final = "DWCP_REVISION"

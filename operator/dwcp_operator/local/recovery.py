@@ -27,21 +27,12 @@ from typing import Final
 
 import msgspec
 
-from dwcp.identity import Ed25519Signer, KeyFileError
-from dwcp.net.http import http_session
-from dwcp.net.member_client import ask_statuses, clients_of, follow_chain
-from dwcp.net.tls import pinned
-from dwcp.trust_sources import load_history
-from dwcp.trusted_history import TrustedHistory
-from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.quorum import quorum
-from dwcp.wire.records import EpochRecord, Origin
-from dwcp_operator.admin.directory import Warn, load_admin_key, load_chain, load_genesis
-from dwcp_operator.backups.errors import BackupError
-from dwcp_operator.backups.local_restore import bootstrap_of, check_room_for_members
-from dwcp_operator.backups.replay import Verified
-from dwcp_operator.backups.sources import Sources
-from dwcp_operator.backups.volumes import ENTRY_S_MAX
+from dwcp.proofs.trust_sources import load_history
+from dwcp_maintenance.admin.directory import Warn, load_admin_key, load_chain, load_genesis
+from dwcp_maintenance.backups.errors import BackupError
+from dwcp_maintenance.backups.replay import Verified
+from dwcp_maintenance.backups.sources import Sources
+from dwcp_maintenance.backups.volumes import ENTRY_S_MAX
 from dwcp_operator.cluster.changes import Emit
 from dwcp_operator.cluster.genesis import is_revoked
 from dwcp_operator.local import control, switch
@@ -56,6 +47,7 @@ from dwcp_operator.local.layout import (
 )
 from dwcp_operator.local.manifest_checks import check_supported
 from dwcp_operator.local.platform import IDENTITY_FILE
+from dwcp_operator.local.prepare_restore import bootstrap_of, check_room_for_members
 from dwcp_operator.local.processes import find_supervisor, kill
 from dwcp_operator.local.status_file import read_status
 from dwcp_operator.local.upgrade import is_service
@@ -70,11 +62,19 @@ from dwcp_operator.resource.cluster import (
 )
 from dwcp_operator.status.cluster_status import available_reason
 from dwcp_operator.status.readiness import inconsistency_in
+from dwcp_protocol.cluster.verified_history import HISTORY_FILE, VerifiedHistory
+from dwcp_protocol.messages.epoch_chain import RecordChain
+from dwcp_protocol.messages.quorum import quorum
+from dwcp_protocol.messages.records import EpochRecord, Origin
+from dwcp_protocol.trusted_history import TrustedHistory
 from dwcp_replica.store.backup.loss import Loss
-from dwcp_runtime.files import pieces_of, replacing
-from dwcp_runtime.large_files import PacedWriter
+from dwcp_runtime.files.atomic import pieces_of, replacing
+from dwcp_runtime.files.large_files import PacedWriter
+from dwcp_runtime.identity import Ed25519Signer, KeyFileError
+from dwcp_runtime.net.http import http_session
+from dwcp_runtime.net.member_client import ask_statuses, clients_of, follow_chain
 from dwcp_runtime.progress import OnProgress, ignore_progress
-from dwcp_runtime.wire.verified_history import HISTORY_FILE, VerifiedHistory
+from dwcp_runtime.tls.trust import pinned
 
 CHECK_AGAIN_S: Final = 1.0
 DOUBT_S_MAX: Final = 60.0

@@ -14,16 +14,16 @@ from pathlib import Path
 
 import msgspec
 
-from dwcp.trusted_history import TrustedHistory
-from dwcp.wire.records import Origin
-from dwcp_operator.admin.errors import AdminError
-from dwcp_operator.backups.errors import BackupError
-from dwcp_operator.backups.sources import Sources
+from dwcp_maintenance.admin.errors import AdminError
+from dwcp_maintenance.backups.errors import BackupError
+from dwcp_maintenance.backups.sources import Sources
 from dwcp_operator.local.errors import RefusedChangeError
 from dwcp_operator.plan.settings import restore_problem
 from dwcp_operator.resource.cluster import ClusterSpec
-from dwcp_runtime.os_errors import explain
+from dwcp_protocol.messages.records import Origin
+from dwcp_protocol.trusted_history import TrustedHistory
 from dwcp_runtime.progress import OnProgress, ignore_progress
+from dwcp_runtime.text.os_errors import explain
 
 _log = logging.getLogger(__name__)
 

@@ -12,10 +12,10 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import asdict
 
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.sites import own_list
 from dwcp_operator.resource.access import ClientSpec
 from dwcp_operator.resource.cluster import ClusterSpec
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.sites import own_list
 
 
 def with_listed_clients(

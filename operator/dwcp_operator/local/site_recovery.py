@@ -26,28 +26,28 @@ from typing import Final, NamedTuple
 import msgspec
 from pydantic import ValidationError
 
-from dwcp.trust_sources import load_history
-from dwcp.trusted_history import TrustedHistory
-from dwcp_operator.admin.directory import load_chain, load_genesis
-from dwcp_operator.backups.catalog import Catalog
-from dwcp_operator.backups.first_revision import lowest_revision
-from dwcp_operator.backups.local_restore import check_room_for_members
-from dwcp_operator.backups.replay import Verified
-from dwcp_operator.backups.sites import check_took_part, common_start
-from dwcp_operator.backups.storage import DirectoryStorage
+from dwcp.proofs.trust_sources import load_history
+from dwcp_maintenance.admin.directory import load_chain, load_genesis
+from dwcp_maintenance.backups.catalog import Catalog
+from dwcp_maintenance.backups.first_revision import lowest_revision
+from dwcp_maintenance.backups.replay import Verified
+from dwcp_maintenance.backups.sites import check_took_part, common_start
+from dwcp_maintenance.backups.storage import DirectoryStorage
 from dwcp_operator.cluster.changes import Emit
 from dwcp_operator.local import control, merge, recovery
 from dwcp_operator.local.apply import as_applied, preview
 from dwcp_operator.local.errors import RefusedChangeError
 from dwcp_operator.local.layout import Layout, open_layout, public_key
 from dwcp_operator.local.prepare import prepare
+from dwcp_operator.local.prepare_restore import check_room_for_members
 from dwcp_operator.local.recovery import Request, Stop, Successor
 from dwcp_operator.local.site_clients import with_listed_clients
 from dwcp_operator.plan.settings import restore_problem
 from dwcp_operator.plan.site import first_policy_problem, recovery_notes
 from dwcp_operator.resource.cluster import APPLIED_ANNOTATION, ClusterSpec, DWCPCluster
 from dwcp_operator.resource.sites import PolicyOrigin, SharedPolicy
-from dwcp_runtime.files import make_directory
+from dwcp_protocol.trusted_history import TrustedHistory
+from dwcp_runtime.files.atomic import make_directory
 
 SHARED_FOLDER: Final = "for-other-sites"
 

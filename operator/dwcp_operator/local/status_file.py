@@ -15,7 +15,7 @@ from pydantic import ValidationError
 
 from dwcp_operator.local.layout import ClusterFile, Layout
 from dwcp_operator.resource.cluster import ClusterStatus
-from dwcp_runtime.files import PUBLIC, replace_file
+from dwcp_runtime.files.atomic import PUBLIC, replace_file
 
 
 def status_tree(

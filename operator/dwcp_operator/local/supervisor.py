@@ -20,7 +20,6 @@ import aiohttp
 import msgspec
 import psutil
 
-from dwcp.net.http import open_session
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.reconciler import IDLE_S, Reconciler
 from dwcp_operator.local.gateway import LocalGateway
@@ -32,9 +31,10 @@ from dwcp_operator.local.processes import file_of, rotate
 from dwcp_operator.local.status_file import forget_health
 from dwcp_operator.plan.backoff import AFTER_ERROR
 from dwcp_operator.resource.cluster import ClusterStatus
-from dwcp_runtime.directory_watch import DirectoryWatch
-from dwcp_runtime.files import replace_file
-from dwcp_runtime.waiting import wait_at_most
+from dwcp_runtime.files.atomic import replace_file
+from dwcp_runtime.files.directory_watch import DirectoryWatch
+from dwcp_runtime.net.http import open_session
+from dwcp_runtime.server.waiting import wait_at_most
 
 LOG_BYTES_MAX: Final = 8 * 1024 * 1024
 BUSY_POLL_S: Final = 0.1

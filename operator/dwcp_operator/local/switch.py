@@ -27,9 +27,7 @@ from typing import Final
 import msgspec
 import psutil
 
-from dwcp import system
-from dwcp.wire.records import CLUSTER_ID_BYTES, Origin
-from dwcp_operator.admin.directory import load_genesis
+from dwcp_maintenance.admin.directory import load_genesis
 from dwcp_operator.local import ports
 from dwcp_operator.local.errors import RefusedChangeError
 from dwcp_operator.local.layout import (
@@ -42,10 +40,12 @@ from dwcp_operator.local.layout import (
     write_manifest,
 )
 from dwcp_operator.resource.cluster import DWCPCluster
-from dwcp_runtime.files import make_directory, replace_file, sync_directory
-from dwcp_runtime.gitignore import ignore_data_directory
-from dwcp_runtime.wire.last_backup import LAST_BACKUP_FILE
-from dwcp_runtime.wire.verified_history import HISTORY_FILE
+from dwcp_protocol.cluster.last_backup import LAST_BACKUP_FILE
+from dwcp_protocol.cluster.verified_history import HISTORY_FILE
+from dwcp_protocol.messages.records import CLUSTER_ID_BYTES, Origin
+from dwcp_runtime import system
+from dwcp_runtime.files.atomic import make_directory, replace_file, sync_directory
+from dwcp_runtime.files.gitignore import ignore_data_directory
 
 _DRAFT: Final = "draft.dwcpbackup"
 _STAGED_PLAN: Final = "plan.staged"

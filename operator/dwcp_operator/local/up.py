@@ -19,8 +19,6 @@ from pathlib import Path
 from typing import Final
 
 from dwcp.errors import BadCluster
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.sites import Policy
 from dwcp_operator.cluster.changes import Emit
 from dwcp_operator.local import changes, control, gateway, ports
 from dwcp_operator.local.apply import Update, preview
@@ -28,12 +26,14 @@ from dwcp_operator.local.errors import RefusedChangeError
 from dwcp_operator.local.layout import Layout, public_key
 from dwcp_operator.local.prepare import check_new
 from dwcp_operator.local.status_file import read_status
-from dwcp_operator.plan.differences import describe_allowance
 from dwcp_operator.resource.cluster import ClusterSpec, ClusterStatus, DWCPCluster
 from dwcp_operator.resource.sites import HOW_TO, policy_line
 from dwcp_operator.status.readiness import inconsistency_in
-from dwcp_runtime.large_files import scratch_directory
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.sites import Policy
+from dwcp_runtime.files.large_files import scratch_directory
 from dwcp_runtime.progress import STALL_S, OnProgress, ignore_progress
+from dwcp_runtime.text.differences import describe_allowance
 
 _DEFAULT_DIRECTORY: Final = Path(".dwcp")
 _PROBLEMS: Final = (("Available", "False"), ("Degraded", "True"))

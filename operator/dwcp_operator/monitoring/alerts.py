@@ -10,12 +10,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
-from dwcp.wire.audit import NO_ARCHIVE
-from dwcp.wire.status import CLOCK_SKEW_S, FORGED_ANSWER
 from dwcp_operator.monitoring.scope import KubernetesCluster, Scope
 from dwcp_operator.plan.inconsistency import InconsistencyReason
 from dwcp_operator.resource.store import NEARLY_FULL_PERCENT, USED_UP_PERCENT
 from dwcp_operator.status.impairments import ImpairmentReason
+from dwcp_protocol.messages.audit import NO_ARCHIVE
+from dwcp_protocol.messages.status import CLOCK_SKEW_S, FORGED_ANSWER
 
 GAP_ALERT_S: Final = 3600
 """How long the alert DWCPAuditRowsLost keeps firing after a gap in the audit log was recorded."""

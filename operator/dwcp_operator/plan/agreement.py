@@ -11,11 +11,16 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from dwcp.wire.quorum import agreed_highest, agreed_values, faulty_max, liars, quorum
-from dwcp.wire.records import Trust
-from dwcp.wire.status import ACCUSERS_LISTED_MAX, FORGED_ANSWER, StoreView, agreed_store
 from dwcp_operator.plan.observation import Observed, ObservedMembership, Report
-from dwcp_runtime.cut_links import Ends, cut_links, heard_members
+from dwcp_protocol.messages.quorum import agreed_highest, agreed_values, faulty_max, liars, quorum
+from dwcp_protocol.messages.records import Trust
+from dwcp_protocol.messages.status import (
+    ACCUSERS_LISTED_MAX,
+    FORGED_ANSWER,
+    StoreView,
+    agreed_store,
+)
+from dwcp_runtime.net.cut_links import Ends, cut_links, heard_members
 
 
 @dataclass(frozen=True, slots=True)

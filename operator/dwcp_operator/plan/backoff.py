@@ -10,9 +10,9 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from dwcp.limits import Backoff
-from dwcp.wire.status import plain
 from dwcp_operator.plan.observation import Cause, CauseReason
+from dwcp_protocol.limits import Backoff
+from dwcp_protocol.messages.status import plain
 
 DELAY: Final = Backoff(1_000, 60_000)
 EXIT_DO_NOT_RESTART: Final = 78

@@ -25,7 +25,6 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import count, islice
 
-from dwcp.wire.quorum import quorum
 from dwcp_operator.plan import steps
 from dwcp_operator.plan.agreement import (
     Agreement,
@@ -37,6 +36,7 @@ from dwcp_operator.plan.departures import LAG_MAX, DepartureReason, is_overdue, 
 from dwcp_operator.plan.inconsistency import find_inconsistency
 from dwcp_operator.plan.observation import Desired, MemberObserved, Observed, Volume
 from dwcp_operator.plan.steps import PlanStep, WaitFor, WaitReason
+from dwcp_protocol.messages.quorum import quorum
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,13 +11,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from dwcp.rights import rights_text
-from dwcp.wire.records import ClientIdentity
-from dwcp.wire.rights import (
+from dwcp.kv.rights import rights_text
+from dwcp_operator.resource.access import ClientSpec
+from dwcp_protocol.messages.records import ClientIdentity
+from dwcp_protocol.messages.rights import (
     NO_RIGHTS,
     exceeds,
 )
-from dwcp_operator.resource.access import ClientSpec
 
 
 def next_client(

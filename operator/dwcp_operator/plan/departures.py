@@ -22,7 +22,6 @@ from collections.abc import Mapping
 from enum import StrEnum
 from typing import Final
 
-from dwcp.wire.quorum import quorum
 from dwcp_operator.plan.agreement import Agreement, agreement, verified_reports
 from dwcp_operator.plan.observation import (
     CauseReason,
@@ -35,6 +34,7 @@ from dwcp_operator.plan.observation import (
 )
 from dwcp_operator.plan.placement import Crowding, crowded, crowding
 from dwcp_operator.plan.shared_causes import has_shared_cause
+from dwcp_protocol.messages.quorum import quorum
 
 LAG_MAX: Final = 100
 """A member has caught up if it lags behind the cluster by at most this many log entries."""

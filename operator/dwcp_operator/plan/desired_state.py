@@ -12,11 +12,11 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
-from dwcp.wire.records import machine_change_problem
 from dwcp_operator.plan.observation import Desired, MemberObserved, Rolling
 from dwcp_operator.resource.cluster import HAND_OVER_ANNOTATION, ClusterStatus, DWCPCluster
 from dwcp_operator.resource.pods import DAYS, PodTemplate, Window, machine_setting
 from dwcp_operator.resource.rules import size_bytes
+from dwcp_protocol.messages.records import machine_change_problem
 
 MINUTE_MS: Final = 60_000
 DAY_MS: Final = 24 * 60 * MINUTE_MS

@@ -13,7 +13,6 @@ from collections.abc import Collection
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from dwcp.wire.quorum import quorum
 from dwcp_operator.plan import steps
 from dwcp_operator.plan.agreement import agreement, verified_reports
 from dwcp_operator.plan.change import wanted_change
@@ -21,6 +20,7 @@ from dwcp_operator.plan.departures import LAG_MAX
 from dwcp_operator.plan.observation import Desired, MemberObserved, Observed, Report, Volume
 from dwcp_operator.plan.planner import plan
 from dwcp_operator.plan.steps import PlanStep, WaitFor, WaitReason
+from dwcp_protocol.messages.quorum import quorum
 
 ROUNDS_MAX: Final = 200
 

@@ -31,11 +31,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.quorum import agreed_highest, agreed_values, liars, quorum
-from dwcp.wire.records import EpochRecord
 from dwcp_operator.plan.observation import Report
-from dwcp_runtime.wire.verified_history import VerifiedHistory
+from dwcp_protocol.cluster.verified_history import VerifiedHistory
+from dwcp_protocol.messages.epoch_chain import RecordChain
+from dwcp_protocol.messages.quorum import agreed_highest, agreed_values, liars, quorum
+from dwcp_protocol.messages.records import EpochRecord
 
 HOW_TO: Final = "docs/how-to/alerts.md#dwcphistorywentback"
 

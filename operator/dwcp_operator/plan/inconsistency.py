@@ -19,10 +19,10 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
-from dwcp.wire.quorum import agreed_highest, faulty_max, liars, quorum
-from dwcp.wire.status import Divergence
 from dwcp_operator.plan.agreement import verified_reports
 from dwcp_operator.plan.observation import CauseReason, Desired, Observed
+from dwcp_protocol.messages.quorum import agreed_highest, faulty_max, liars, quorum
+from dwcp_protocol.messages.status import Divergence
 
 _GUIDE: Final = "docs/how-to/recover.md"
 

@@ -18,17 +18,17 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from dwcp.wire.constants import CLUSTER_VERSION, VALID_MS
-from dwcp.wire.epoch_chain import CertifiedRecord
-from dwcp.wire.quorum import faults, quorum
-from dwcp.wire.records import EpochRecord, settings_problem
-from dwcp.wire.signing import ZERO_HASH, Verifier
-from dwcp.wire.sites import Approval, Policy, Site, SiteList, Sites, founding_record
-from dwcp_operator.plan.differences import differences
 from dwcp_operator.plan.site import Standing
 from dwcp_operator.resource.sites import is_founding
-from dwcp_runtime.wire import site_rules
-from dwcp_runtime.wire.notices import Notice
+from dwcp_protocol.cluster import site_rules
+from dwcp_protocol.cluster.notices import Notice
+from dwcp_protocol.messages.constants import CLUSTER_VERSION, VALID_MS
+from dwcp_protocol.messages.epoch_chain import CertifiedRecord
+from dwcp_protocol.messages.quorum import faults, quorum
+from dwcp_protocol.messages.records import EpochRecord, settings_problem
+from dwcp_protocol.messages.signing import ZERO_HASH, Verifier
+from dwcp_protocol.messages.sites import Approval, Policy, Site, SiteList, Sites, founding_record
+from dwcp_runtime.text.differences import differences
 
 SKEW_MS_MAX: Final = 60_000
 """The largest allowed gap between a notice's timestamp and our clock, including any delay."""

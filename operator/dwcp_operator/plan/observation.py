@@ -11,8 +11,15 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from dwcp.wire.records import ModePolicy
-from dwcp.wire.status import DiskView, Divergence, HistoryQuery, LimitUse, LinkState, StoreView
+from dwcp_protocol.messages.records import ModePolicy
+from dwcp_protocol.messages.status import (
+    DiskView,
+    Divergence,
+    HistoryQuery,
+    LimitUse,
+    LinkState,
+    StoreView,
+)
 from dwcp_runtime.progress import Progress, charged_s
 
 _AUTO = ModePolicy(detect=True)

@@ -30,8 +30,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from dwcp.wire.quorum import down_max
 from dwcp_operator.plan.observation import Desired, MemberObserved, Node, NodeState, Observed
+from dwcp_protocol.messages.quorum import down_max
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,10 +17,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from dwcp.wire.quorum import quorum
 from dwcp_operator.plan.agreement import agreement, has_settled, verified_reports
 from dwcp_operator.plan.observation import Desired, Observed
 from dwcp_operator.plan.steps import ChangeKey, PlanStep, WaitFor, WaitReason
+from dwcp_protocol.messages.quorum import quorum
 
 PAUSE_MS_MAX: Final = 10_000
 """The pause between two key changes is the spec's `settleTime`, but at most this long.

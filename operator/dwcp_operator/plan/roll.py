@@ -23,7 +23,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from dwcp.wire.quorum import quorum
 from dwcp_operator.plan.agreement import (
     Agreement,
     agreement,
@@ -43,6 +42,7 @@ from dwcp_operator.plan.steps import (
     WaitFor,
     WaitReason,
 )
+from dwcp_protocol.messages.quorum import quorum
 
 CALM_MS: Final = 30_000
 """How long all members must be ready before a move.

@@ -18,7 +18,14 @@ from typing import Final
 
 import msgspec
 
-from dwcp.wire.records import (
+from dwcp_operator.plan.growth import has_grown
+from dwcp_operator.plan.observation import Desired, MemberObserved
+from dwcp_operator.resource import rules
+from dwcp_operator.resource.cluster import ClusterSpec
+from dwcp_operator.resource.pods import PodTemplate, machine_setting
+from dwcp_operator.resource.store import quota_bytes as largest_quota
+from dwcp_protocol.cluster.volume import MIB, documents_file_bytes
+from dwcp_protocol.messages.records import (
     EpochRecord,
     Origin,
     Protocol,
@@ -26,14 +33,7 @@ from dwcp.wire.records import (
     decode_settings,
     machine_change_problem,
 )
-from dwcp_operator.plan.differences import setting_changes
-from dwcp_operator.plan.growth import has_grown
-from dwcp_operator.plan.observation import Desired, MemberObserved
-from dwcp_operator.resource import rules
-from dwcp_operator.resource.cluster import ClusterSpec
-from dwcp_operator.resource.pods import PodTemplate, machine_setting
-from dwcp_operator.resource.store import quota_bytes as largest_quota
-from dwcp_runtime.wire.volume import MIB, documents_file_bytes
+from dwcp_runtime.text.differences import setting_changes
 
 LACKS_CODE: Final = "its members have not started with the machine's new code"
 

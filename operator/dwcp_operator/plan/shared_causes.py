@@ -25,9 +25,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from dwcp.wire.quorum import liars
 from dwcp_operator.plan.agreement import verified_reports
 from dwcp_operator.plan.observation import CauseReason, Desired, MemberObserved, NodeState, Observed
+from dwcp_protocol.messages.quorum import liars
 
 _OF_PLATFORM: Final = frozenset(
     {CauseReason.IMAGE, CauseReason.UNBOUND, CauseReason.MOUNT, CauseReason.CONTAINER}

@@ -16,13 +16,21 @@ from typing import NamedTuple
 
 import msgspec
 
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.sites import Policy, Site, SiteClient, SiteList, SiteMember, Sites, sites_of
-from dwcp_operator.plan.differences import differences
 from dwcp_operator.plan.observation import Desired, SiteRule
 from dwcp_operator.resource.cluster import ClusterSpec
 from dwcp_operator.resource.sites import is_founding, policy_line, slot_urls
-from dwcp_runtime.wire.site_rules import lists_needed
+from dwcp_protocol.cluster.site_rules import lists_needed
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.sites import (
+    Policy,
+    Site,
+    SiteClient,
+    SiteList,
+    SiteMember,
+    Sites,
+    sites_of,
+)
+from dwcp_runtime.text.differences import differences
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -16,8 +16,6 @@ from typing import Annotated, Final, Self
 
 from pydantic import Field, model_validator
 
-from dwcp.wire.constants import CLIENT_PREFIXES_MAX
-from dwcp.wire.rights import ClientRights
 from dwcp_operator.resource import rules
 from dwcp_operator.resource.fields import (
     DURATION,
@@ -33,6 +31,8 @@ from dwcp_operator.resource.fields import (
 from dwcp_operator.resource.pods import Resources
 from dwcp_operator.resource.services import GatewayService
 from dwcp_operator.resource.template import PodOverrides
+from dwcp_protocol.messages.constants import CLIENT_PREFIXES_MAX
+from dwcp_protocol.messages.rights import ClientRights
 
 CLIENTS_MAX: Final = 64
 PREFIXES_BYTES_MAX: Final = 64 * 1024

@@ -25,11 +25,11 @@ from typing import Final, Protocol, TypeVar
 
 from pydantic import BaseModel
 
-from dwcp.wire.records import Settings
 from dwcp_operator.resource.access import DEFAULT_CLIENT, Gateway, rotation_annotation
 from dwcp_operator.resource.modes import Modes
 from dwcp_operator.resource.services import OutsideService
 from dwcp_operator.resource.sites import SharedPolicy
+from dwcp_protocol.messages.records import Settings
 
 _Model = TypeVar("_Model", bound=BaseModel)
 

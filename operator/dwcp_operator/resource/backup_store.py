@@ -12,7 +12,7 @@ from typing import Annotated, Final, Self
 
 from pydantic import Field, model_validator
 
-from dwcp_operator.resource.clouds import AZURE, S3, Cloud, cloud_of
+from dwcp_maintenance.backups.clouds import AZURE, S3, Cloud, cloud_of
 from dwcp_operator.resource.fields import ClaimName, Model, SecretName
 
 ONE_STORE: Final = "must have either claim (for a volume) or bucket"

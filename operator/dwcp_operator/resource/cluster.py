@@ -23,9 +23,6 @@ from pydantic import (
 )
 from pydantic.json_schema import SkipJsonSchema
 
-from dwcp.wire.constants import SITE_CLIENTS_MAX
-from dwcp.wire.quorum import size_problem
-from dwcp.wire.records import DEFAULTS, Settings
 from dwcp_operator.resource import applicability, rules, sites
 from dwcp_operator.resource.access import (
     CLIENTS_MAX,
@@ -86,7 +83,10 @@ from dwcp_operator.resource.store import (
     quota_problem,
 )
 from dwcp_operator.resource.template import PodOverrides
-from dwcp_runtime.wire.volume import MIB, VOLUME_PER_QUOTA
+from dwcp_protocol.cluster.volume import MIB, VOLUME_PER_QUOTA
+from dwcp_protocol.messages.constants import SITE_CLIENTS_MAX
+from dwcp_protocol.messages.quorum import size_problem
+from dwcp_protocol.messages.records import DEFAULTS, Settings
 
 GROUP: Final = "dwcp.dev"
 VERSION: Final = "v1alpha1"

@@ -11,16 +11,16 @@ from typing import Annotated, Final, Self
 
 from pydantic import ConfigDict, Field, JsonValue, model_validator
 
-from dwcp.wire.constants import EXPRESSION_MAX
-from dwcp.wire.documents.strategies import (
+from dwcp_operator.resource.fields import Label, Model, refuse
+from dwcp_protocol.messages.constants import EXPRESSION_MAX
+from dwcp_protocol.messages.documents.strategies import (
     DocumentSettings,
     Ranked,
     StrategyName,
     StrategyRule,
     rule_problem,
 )
-from dwcp.wire.reasons import sentence
-from dwcp_operator.resource.fields import Label, Model, refuse
+from dwcp_protocol.messages.reasons import sentence
 
 STRATEGIES_MAX: Final = 64
 DAY_S: Final = 86_400

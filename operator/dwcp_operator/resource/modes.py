@@ -10,8 +10,8 @@ from typing import Annotated, cast
 
 from pydantic import Field
 
-from dwcp.wire.records import DEFAULTS, Mode, ModePolicy
 from dwcp_operator.resource.fields import Model
+from dwcp_protocol.messages.records import DEFAULTS, Mode, ModePolicy
 
 
 class Modes(Model):

@@ -15,7 +15,6 @@ from typing import Annotated, Final, Literal, Self
 
 from pydantic import Field, WithJsonSchema, model_validator
 
-from dwcp.wire.records import MACHINE_NAME, MachineSetting
 from dwcp_operator.resource import rules
 from dwcp_operator.resource.fields import (
     DURATION,
@@ -29,6 +28,7 @@ from dwcp_operator.resource.fields import (
     refuse,
 )
 from dwcp_operator.resource.template import PodOverrides
+from dwcp_protocol.messages.records import MACHINE_NAME, MachineSetting
 
 ZONES_MAX: Final = 31
 DAYS: Final = ("Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun")

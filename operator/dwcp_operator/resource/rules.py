@@ -16,7 +16,7 @@ from fractions import Fraction
 from functools import lru_cache
 from typing import Final
 
-from dwcp_runtime.durations import parse_ms
+from dwcp_runtime.text.durations import parse_ms
 
 NAME_LENGTH_MAX: Final = 50
 """The maximum length of a cluster's name. Pods and Services add a suffix to the name, and the

@@ -18,10 +18,6 @@ from typing import Annotated, Final, Literal, Self
 import msgspec
 from pydantic import Field, model_validator
 
-from dwcp.wire import sites as wire
-from dwcp.wire.constants import PREFIXES_MAX, SITE_CLIENTS_MAX, SITE_LIST_BYTES_MAX, SITES_MAX
-from dwcp.wire.records import DEFAULTS, Member, Origin, Settings
-from dwcp.wire.signing import SIGNATURE_BYTES, ZERO_HASH
 from dwcp_operator.resource import rules
 from dwcp_operator.resource.access import ClientSpec
 from dwcp_operator.resource.fields import DURATION, EMPTY, Label, Model, Size, cel, checked, refuse
@@ -29,9 +25,18 @@ from dwcp_operator.resource.modes import Modes
 from dwcp_operator.resource.pods import MachineSpec, machine_setting
 from dwcp_operator.resource.services import ADDRESS_PATTERN, SiteService
 from dwcp_operator.resource.store import AppendOnly
-from dwcp_runtime.addresses import join_address, split_address
-from dwcp_runtime.wire.site_rules import is_address, policy_problem
-from dwcp_runtime.wire.volume import QUOTA_BYTES_MAX
+from dwcp_protocol.cluster.site_rules import is_address, policy_problem
+from dwcp_protocol.cluster.volume import QUOTA_BYTES_MAX
+from dwcp_protocol.messages import sites as wire
+from dwcp_protocol.messages.constants import (
+    PREFIXES_MAX,
+    SITE_CLIENTS_MAX,
+    SITE_LIST_BYTES_MAX,
+    SITES_MAX,
+)
+from dwcp_protocol.messages.records import DEFAULTS, Member, Origin, Settings
+from dwcp_protocol.messages.signing import SIGNATURE_BYTES, ZERO_HASH
+from dwcp_runtime.net.addresses import join_address, split_address
 
 SLOTS: Final = 10
 """How many replicas a site can run at once. Each replica uses two consecutive ports. If the site's

@@ -14,7 +14,7 @@ from pydantic import Field, model_validator
 
 from dwcp_operator.resource import rules
 from dwcp_operator.resource.fields import DURATION, Model, checked, refuse
-from dwcp_runtime.wire.volume import (
+from dwcp_protocol.cluster.volume import (
     MIB,
     QUOTA_BYTES_MAX,
     VOLUME_BYTES_MIN,

@@ -10,8 +10,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final, get_args
 
-from dwcp.wire.records import EpochRecord, Mode
-from dwcp.wire.status import CLOCK_SKEW_S, DiskView, LimitUse, StoreView
 from dwcp_operator.plan.desired_state import Rollout
 from dwcp_operator.plan.observation import MemberObserved
 from dwcp_operator.plan.steps import ReportRollFailed
@@ -30,7 +28,9 @@ from dwcp_operator.status.phrases import mode_reason
 from dwcp_operator.status.situation import Situation, with_history
 from dwcp_operator.status.summary import summary
 from dwcp_operator.status.verdict import Reason
-from dwcp_runtime.wire.log import WALL_MS_MAX
+from dwcp_protocol.cluster.log import WALL_MS_MAX
+from dwcp_protocol.messages.records import EpochRecord, Mode
+from dwcp_protocol.messages.status import CLOCK_SKEW_S, DiskView, LimitUse, StoreView
 
 SELECTOR_LABEL = "dwcp.dev/cluster"
 _WITH_QUORUM = (

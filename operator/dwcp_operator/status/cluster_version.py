@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from dwcp.wire.constants import CLUSTER_VERSION
-from dwcp.wire.quorum import agreed_highest
 from dwcp_operator.plan.agreement import verified_reports
 from dwcp_operator.plan.observation import Report
 from dwcp_operator.status.phrases import grouped
 from dwcp_operator.status.situation import Situation
 from dwcp_operator.status.verdict import Reason, Verdict
+from dwcp_protocol.messages.constants import CLUSTER_VERSION
+from dwcp_protocol.messages.quorum import agreed_highest
 
 
 def judge_version_behind(seen: Situation) -> Verdict:

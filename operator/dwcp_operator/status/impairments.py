@@ -14,12 +14,12 @@ from itertools import combinations
 from statistics import mean
 from typing import Final
 
-from dwcp.wire.quorum import liars
-from dwcp.wire.status import CLOCK_SKEW_S
 from dwcp_operator.plan.agreement import Agreement, verified_reports
 from dwcp_operator.plan.observation import Desired, Observed, Report
 from dwcp_operator.status.phrases import listed
-from dwcp_runtime.cut_links import Ends
+from dwcp_protocol.messages.quorum import liars
+from dwcp_protocol.messages.status import CLOCK_SKEW_S
+from dwcp_runtime.net.cut_links import Ends
 
 SHOWN_PER_REASON_MAX: Final = 6
 

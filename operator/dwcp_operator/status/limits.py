@@ -16,11 +16,11 @@ from typing import Final, Literal
 
 from msgspec.structs import replace
 
-from dwcp.wire.quorum import agreed_highest, faulty_max
-from dwcp.wire.status import LimitUse, plain
 from dwcp_operator.plan.agreement import verified_reports
 from dwcp_operator.plan.observation import Desired, Observed
 from dwcp_operator.resource.store import NEARLY_FULL_PERCENT, USED_UP_PERCENT
+from dwcp_protocol.messages.quorum import agreed_highest, faulty_max
+from dwcp_protocol.messages.status import LimitUse, plain
 
 _PAGE: Final = "docs/reference/limits.md"
 

@@ -12,10 +12,10 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
-from dwcp.wire.records import ModePolicy
 from dwcp_operator.plan import steps
 from dwcp_operator.plan.observation import MemberObserved, NodeState
 from dwcp_operator.plan.steps import PlanStep, WaitFor, WaitReason
+from dwcp_protocol.messages.records import ModePolicy
 
 _ACTIVITIES: Final[dict[type[PlanStep], str]] = {
     steps.EnsureKeys: "creating keys",

@@ -12,10 +12,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from dwcp.wire.records import Origin
-from dwcp.wire.sites import Policy, Site, Sites
-from dwcp.wire.status import plain
-from dwcp_operator.plan.differences import describe_allowance, differences
 from dwcp_operator.plan.notices import Notices
 from dwcp_operator.plan.site import Standing
 from dwcp_operator.resource.cluster import ClusterStatus
@@ -32,7 +28,11 @@ from dwcp_operator.status.conditions import condition
 from dwcp_operator.status.phrases import listed
 from dwcp_operator.status.situation import Situation
 from dwcp_operator.status.verdict import Reason, Verdict
-from dwcp_runtime.wire.site_rules import approvals_missing, dominance, veto
+from dwcp_protocol.cluster.site_rules import approvals_missing, dominance, veto
+from dwcp_protocol.messages.records import Origin
+from dwcp_protocol.messages.sites import Policy, Site, Sites
+from dwcp_protocol.messages.status import plain
+from dwcp_runtime.text.differences import describe_allowance, differences
 
 
 def policy_status(notices: Notices, site_id: str, origin: Origin | None) -> PolicyStatus:

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from dwcp.wire.quorum import agreed_values, down_max, faulty_max, liars, quorum
 from dwcp_operator.plan import steps
 from dwcp_operator.plan.agreement import (
     Agreement,
@@ -29,6 +28,7 @@ from dwcp_operator.resource.cluster import StatusCondition
 from dwcp_operator.status.impairments import Impairment, find_impairments
 from dwcp_operator.status.limits import LimitReason
 from dwcp_operator.status.verdict import WHILE_STARTING, Reason
+from dwcp_protocol.messages.quorum import agreed_values, down_max, faulty_max, liars, quorum
 
 
 @dataclass(frozen=True, slots=True)

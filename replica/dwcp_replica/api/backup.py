@@ -26,20 +26,7 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
-from dwcp.identity import Ed25519Verifier
-from dwcp.limits import transfer_ms
-from dwcp.wire.decoders import canonical_decoder_of, decoder_of
-from dwcp.wire.epoch_chain import CertifiedRecord, PackedRecords
-from dwcp.wire.records import Identity, SignedGenesis
-from dwcp.wire.sites import admin_key_for, sites_of
-from dwcp_replica.api.host import DocumentsBusyError, Host
-from dwcp_replica.api.problems import RequestError, not_running, read_message
-from dwcp_replica.consensus.outline import Outline
-from dwcp_replica.store.backup.documents import Holding, document_parts
-from dwcp_replica.store.backup.state import ViewLostError, full_parts, incremental_parts
-from dwcp_runtime.http_server import take_turn, trust
-from dwcp_runtime.waiting import give_way
-from dwcp_runtime.wire.backup import (
+from dwcp_protocol.cluster.backup import (
     FORMAT,
     PERMIT_MS_MAX,
     BackupEnd,
@@ -50,7 +37,20 @@ from dwcp_runtime.wire.backup import (
     Versions,
     framed,
 )
-from dwcp_runtime.wire.log import Entry
+from dwcp_protocol.cluster.log import Entry
+from dwcp_protocol.limits import transfer_ms
+from dwcp_protocol.messages.decoders import canonical_decoder_of, decoder_of
+from dwcp_protocol.messages.epoch_chain import CertifiedRecord, PackedRecords
+from dwcp_protocol.messages.records import Identity, SignedGenesis
+from dwcp_protocol.messages.sites import admin_key_for, sites_of
+from dwcp_replica.api.host import DocumentsBusyError, Host
+from dwcp_replica.api.problems import RequestError, not_running, read_message
+from dwcp_replica.consensus.outline import Outline
+from dwcp_replica.store.backup.documents import Holding, document_parts
+from dwcp_replica.store.backup.state import ViewLostError, full_parts, incremental_parts
+from dwcp_runtime.identity import Ed25519Verifier
+from dwcp_runtime.server.http_server import take_turn, trust
+from dwcp_runtime.server.waiting import give_way
 
 PERMIT_HEADER: Final = "DWCP-Permit"
 OCTETS: Final = "application/octet-stream"

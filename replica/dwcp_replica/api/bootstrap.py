@@ -17,8 +17,8 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
-from dwcp.wire.decoders import canonical_decoder_of
-from dwcp.wire.records import SignedGenesis
+from dwcp_protocol.messages.decoders import canonical_decoder_of
+from dwcp_protocol.messages.records import SignedGenesis
 from dwcp_replica.api.envelopes import MESSAGE_PACK
 from dwcp_replica.api.host import Host
 from dwcp_replica.api.problems import RequestError, read_body, read_message

@@ -36,14 +36,13 @@ import msgspec
 from aiohttp import WSCloseCode, web
 from sortedcontainers import SortedDict
 
-from dwcp.limits import Owner
-from dwcp.limits.channel import PART_BYTES, QUEUE_FRAMES_MAX, ClientChannel
-from dwcp.net.frame_rules import FrameError
-from dwcp.wire.accusation import Accusation
-from dwcp.wire.constants import MAX_ENVELOPE_BYTES
-from dwcp.wire.decoders import decoder_of
-from dwcp.wire.envelope import ClaimSession, Envelope, ReleaseReply, Reply
-from dwcp.wire.hello import (
+from dwcp_protocol.limits import Owner
+from dwcp_protocol.limits.channel import PART_BYTES, QUEUE_FRAMES_MAX, ClientChannel
+from dwcp_protocol.messages.accusation import Accusation
+from dwcp_protocol.messages.constants import MAX_ENVELOPE_BYTES
+from dwcp_protocol.messages.decoders import decoder_of
+from dwcp_protocol.messages.envelope import ClaimSession, Envelope, ReleaseReply, Reply
+from dwcp_protocol.messages.hello import (
     GATEWAY_NOTICE_S,
     GATEWAYS_LISTED_MAX,
     NONCE_BYTES,
@@ -56,8 +55,8 @@ from dwcp.wire.hello import (
     TraceNote,
     client_hello_signing_bytes,
 )
-from dwcp.wire.query import SMALL_RESULTS_BYTES, Query, QueryReply
-from dwcp.wire.watch import Page, Pull
+from dwcp_protocol.messages.query import SMALL_RESULTS_BYTES, Query, QueryReply
+from dwcp_protocol.messages.watch import Page, Pull
 from dwcp_replica.api.connection_limit import ConnectionLimit
 from dwcp_replica.api.envelopes import TOO_LARGE, decode_frame
 from dwcp_replica.api.host import ClientService, Host
@@ -65,9 +64,10 @@ from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.api.problems import not_running
 from dwcp_replica.api.reply_routes import REVOKED, Answer, encode_answer
 from dwcp_replica.api.withheld_replies import WithheldReplies
-from dwcp_runtime.frame_socket import FrameSocket, serve_websocket
-from dwcp_runtime.http_server import exempt
-from dwcp_runtime.waiting import until_next_s
+from dwcp_runtime.net.frame_rules import FrameError
+from dwcp_runtime.server.frame_socket import FrameSocket, serve_websocket
+from dwcp_runtime.server.http_server import exempt
+from dwcp_runtime.server.waiting import until_next_s
 
 HELLO_TIMEOUT_S: Final = 5.0
 HEARTBEAT_S: Final = 10.0

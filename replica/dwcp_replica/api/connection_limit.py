@@ -11,12 +11,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from dwcp.limits import Owner
-from dwcp.net.frame_rules import FrameError
-from dwcp.wire.status import LimitUse
+from dwcp_protocol.limits import Owner
+from dwcp_protocol.messages.status import LimitUse
 from dwcp_replica.consensus.log.shares import KeyOwners
 from dwcp_replica.limits import NodeLimits
-from dwcp_runtime.frame_socket import FrameSocket
+from dwcp_runtime.net.frame_rules import FrameError
+from dwcp_runtime.server.frame_socket import FrameSocket
 
 RESERVED_PART: Final = 8
 FEW_CONNECTIONS: Final = 8

@@ -27,10 +27,9 @@ from typing import Final
 import msgspec
 from aiohttp import WSCloseCode, web
 
-from dwcp.net.frame_rules import FrameError
-from dwcp.wire.client_keys import keys_of_client
-from dwcp.wire.constants import MAX_OPERATION_BYTES, NAME_MAX
-from dwcp.wire.documents.gossip import (
+from dwcp_protocol.messages.client_keys import keys_of_client
+from dwcp_protocol.messages.constants import MAX_OPERATION_BYTES, NAME_MAX
+from dwcp_protocol.messages.documents.gossip import (
     MAY_NOT_READ,
     OPENED_MAX,
     READ_DENIED,
@@ -46,7 +45,7 @@ from dwcp.wire.documents.gossip import (
     encode_gossip,
     read_token,
 )
-from dwcp.wire.documents.operations import SyncMessage
+from dwcp_protocol.messages.documents.operations import SyncMessage
 from dwcp_replica.api.connect import ClientSockets, serve_frames
 from dwcp_replica.api.connection_limit import ConnectionLimit
 from dwcp_replica.api.host import (
@@ -58,8 +57,9 @@ from dwcp_replica.api.host import (
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.api.problems import RequestError, not_running
 from dwcp_replica.api.reply_routes import REVOKED
-from dwcp_runtime.frame_socket import FrameSocket
-from dwcp_runtime.http_server import exempt, trust
+from dwcp_runtime.net.frame_rules import FrameError
+from dwcp_runtime.server.frame_socket import FrameSocket
+from dwcp_runtime.server.http_server import exempt, trust
 
 FRAME_BYTES_MAX: Final = MAX_OPERATION_BYTES + 524_288
 WRITE_BYTES: Final = 65_536

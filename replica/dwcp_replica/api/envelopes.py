@@ -15,19 +15,26 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
-from dwcp.wire.accusation import Accusation
-from dwcp.wire.committed_reply import Committed
-from dwcp.wire.constants import MAX_ENVELOPE_BYTES
-from dwcp.wire.decoders import decoder_of
-from dwcp.wire.envelope import BusyReply, ClaimSession, Envelope, Rejected, ReleaseReply, Reply
-from dwcp.wire.hello import GatewayNote, RefusalNote, TraceNote
-from dwcp.wire.query import Query, QueryReply
-from dwcp.wire.watch import Pull
+from dwcp_protocol.messages.accusation import Accusation
+from dwcp_protocol.messages.committed_reply import Committed
+from dwcp_protocol.messages.constants import MAX_ENVELOPE_BYTES
+from dwcp_protocol.messages.decoders import decoder_of
+from dwcp_protocol.messages.envelope import (
+    BusyReply,
+    ClaimSession,
+    Envelope,
+    Rejected,
+    ReleaseReply,
+    Reply,
+)
+from dwcp_protocol.messages.hello import GatewayNote, RefusalNote, TraceNote
+from dwcp_protocol.messages.query import Query, QueryReply
+from dwcp_protocol.messages.watch import Pull
 from dwcp_replica.api.host import ClientService, Host
 from dwcp_replica.api.problems import BodyTooLargeError, RequestError, not_running, read_body
 from dwcp_replica.api.reply_routes import Answer, encode_answer
 from dwcp_replica.store.refusals import RefusalReason
-from dwcp_runtime.http_server import trust
+from dwcp_runtime.server.http_server import trust
 
 TIMEOUT_MS_DEFAULT: Final = 10_000
 TIMEOUT_MS_MAX: Final = 60_000

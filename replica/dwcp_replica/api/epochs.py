@@ -18,15 +18,15 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
-from dwcp.wire.decoders import canonical_decoder_of
-from dwcp.wire.epoch_chain import RecordsPage, first_page
-from dwcp.wire.sites import SitesOrder
+from dwcp_protocol.cluster.rekey import KeyRequest, NextKey
+from dwcp_protocol.cluster.switch import AdminOrder
+from dwcp_protocol.messages.decoders import canonical_decoder_of
+from dwcp_protocol.messages.epoch_chain import RecordsPage, first_page
+from dwcp_protocol.messages.sites import SitesOrder
 from dwcp_replica.api.envelopes import MESSAGE_PACK
 from dwcp_replica.api.host import Host
 from dwcp_replica.api.problems import RequestError, not_running, read_message
-from dwcp_runtime.http_server import take_turn
-from dwcp_runtime.wire.rekey import KeyRequest, NextKey
-from dwcp_runtime.wire.switch import AdminOrder
+from dwcp_runtime.server.http_server import take_turn
 
 ORDER_BYTES_MAX: Final = 262_144
 REQUEST_BYTES_MAX: Final = 4096

@@ -12,28 +12,28 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Protocol
 
-from dwcp.crdt import Operation
-from dwcp.wire.accusation import Accusation
-from dwcp.wire.chain import EntryHeader
-from dwcp.wire.documents.gossip import ClientGossip
-from dwcp.wire.envelope import Envelope, Rejected
-from dwcp.wire.epoch_chain import CertifiedRecord
-from dwcp.wire.query import Query
-from dwcp.wire.records import EpochRecord, Identity, SignedGenesis
-from dwcp.wire.signing import Verifier
-from dwcp.wire.sites import SitesOrder
-from dwcp.wire.status import EvidenceView, HistoryQuery, StatusView
-from dwcp.wire.watch import Pull
+from dwcp_protocol.cluster.backup import ResultMarks, Versions, Witness
+from dwcp_protocol.cluster.log import Entry
+from dwcp_protocol.cluster.rekey import KeyRequest, NextKey
+from dwcp_protocol.cluster.switch import AdminOrder
+from dwcp_protocol.crdt import Operation
+from dwcp_protocol.messages.accusation import Accusation
+from dwcp_protocol.messages.chain import EntryHeader
+from dwcp_protocol.messages.documents.gossip import ClientGossip
+from dwcp_protocol.messages.envelope import Envelope, Rejected
+from dwcp_protocol.messages.epoch_chain import CertifiedRecord
+from dwcp_protocol.messages.query import Query
+from dwcp_protocol.messages.records import EpochRecord, Identity, SignedGenesis
+from dwcp_protocol.messages.signing import Verifier
+from dwcp_protocol.messages.sites import SitesOrder
+from dwcp_protocol.messages.status import EvidenceView, HistoryQuery, StatusView
+from dwcp_protocol.messages.watch import Pull
 from dwcp_replica.api.reply_routes import Answer, ReplyRoutes
 from dwcp_replica.consensus.log.shares import KeyOwners
 from dwcp_replica.consensus.outline import Outline
 from dwcp_replica.limits import NodeLimits
 from dwcp_replica.store.backup.documents import Holding
 from dwcp_replica.store.records import View
-from dwcp_runtime.wire.backup import ResultMarks, Versions, Witness
-from dwcp_runtime.wire.log import Entry
-from dwcp_runtime.wire.rekey import KeyRequest, NextKey
-from dwcp_runtime.wire.switch import AdminOrder
 
 STOPPING = "stopping"
 """`Host.readiness` returns this after the replica was asked to stop."""

@@ -23,13 +23,13 @@ from prometheus_client.core import (
 from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 from prometheus_client.registry import Collector
 
-from dwcp.limits import Limit, Owner
-from dwcp.wire.status import LimitUse, PeerView, StoreView
+from dwcp_protocol.limits import Limit, Owner
+from dwcp_protocol.messages.status import LimitUse, PeerView, StoreView
 from dwcp_replica.consensus.modes.reach import Link
 from dwcp_replica.store.trail_backlog import Backlog
-from dwcp_runtime.certificates import TlsMonitor
-from dwcp_runtime.metrics import new_registry
-from dwcp_runtime.refusals import Refusals
+from dwcp_runtime.server.metrics import new_registry
+from dwcp_runtime.server.refusals import Refusals
+from dwcp_runtime.tls.certificates import TlsMonitor
 
 CONTENT_TYPE: Final = CONTENT_TYPE_PLAIN_0_0_4
 CheckedFile = Literal["log", "identity", "documents"]

@@ -13,12 +13,12 @@ from typing import Final
 
 from aiohttp import web
 
-from dwcp.identity import Ed25519Verifier
-from dwcp.net.deltas import RecentAnswers
-from dwcp.wire.signing import SIGNATURE_BYTES
+from dwcp_protocol.cluster.notices import NONCE_HEADER, NOTICE_BYTES_MAX, put_signing_bytes
+from dwcp_protocol.messages.signing import SIGNATURE_BYTES
 from dwcp_replica.api.polled import as_delta
 from dwcp_replica.api.problems import RequestError, read_body
-from dwcp_runtime.wire.notices import NONCE_HEADER, NOTICE_BYTES_MAX, put_signing_bytes
+from dwcp_runtime.identity import Ed25519Verifier
+from dwcp_runtime.net.deltas import RecentAnswers
 
 KEPT_S: Final = 30.0
 """A notice expires after this long, so that other sites can tell when an operator has stopped."""

@@ -12,14 +12,14 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
-from dwcp.net.deltas import RecentAnswers
-from dwcp.wire.status import HistoryQuery
+from dwcp_protocol.messages.status import HistoryQuery
 from dwcp_replica.api.host import STOPPING, Host
 from dwcp_replica.api.metrics import CONTENT_TYPE, ReplicaMetrics
 from dwcp_replica.api.polled import as_delta
 from dwcp_replica.api.problems import RequestError
-from dwcp_runtime.probe_settings import QUERY
-from dwcp_runtime.readiness import KubeletProbes
+from dwcp_runtime.net.deltas import RecentAnswers
+from dwcp_runtime.server.probe_settings import QUERY
+from dwcp_runtime.server.readiness import KubeletProbes
 
 SIGNATURE_HEADER: Final = "DWCP-Signature"
 NONCE_BYTES_MAX: Final = 64

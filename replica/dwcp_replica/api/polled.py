@@ -1,14 +1,14 @@
 """Saves traffic on endpoints that are polled, such as the status.
 
 Successive answers hardly differ. So a caller can name the last answer that it has, and then gets
-only a *delta*: the difference from that answer (see `dwcp.net.deltas`).
+only a *delta*: the difference from that answer (see `dwcp_runtime.net.deltas`).
 """
 
 from __future__ import annotations
 
 from aiohttp import web
 
-from dwcp.net.deltas import DELTA_STATUS, SINCE, RecentAnswers, make_delta, tag_of
+from dwcp_runtime.net.deltas import DELTA_STATUS, SINCE, RecentAnswers, make_delta, tag_of
 
 
 def as_delta(request: web.Request, whole: web.Response, recent: RecentAnswers) -> web.Response:

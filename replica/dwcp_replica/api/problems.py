@@ -14,10 +14,10 @@ from typing import Final, TypeVar
 import msgspec
 from aiohttp import web
 
-from dwcp.limits import transfer_ms
-from dwcp.wire.codes import Code
+from dwcp_protocol.limits import transfer_ms
+from dwcp_protocol.messages.codes import Code
 from dwcp_replica.api.metrics import ReplicaMetrics
-from dwcp_runtime.http_server import take_turn
+from dwcp_runtime.server.http_server import take_turn
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 

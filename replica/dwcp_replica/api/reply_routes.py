@@ -25,13 +25,20 @@ from typing import Final, Protocol
 
 import msgspec
 
-from dwcp.wire.committed_reply import Committed
-from dwcp.wire.envelope import LARGE_REPLY_BYTES, BusyReply, Envelope, Rejected, Reply, ReplyHash
-from dwcp.wire.epoch_chain import CertifiedRecord
-from dwcp.wire.hello import EpochNotice
-from dwcp.wire.query import QueryReply
-from dwcp.wire.shared_replies import SharedReplies
-from dwcp.wire.watch import Page
+from dwcp_protocol.messages.committed_reply import Committed
+from dwcp_protocol.messages.envelope import (
+    LARGE_REPLY_BYTES,
+    BusyReply,
+    Envelope,
+    Rejected,
+    Reply,
+    ReplyHash,
+)
+from dwcp_protocol.messages.epoch_chain import CertifiedRecord
+from dwcp_protocol.messages.hello import EpochNotice
+from dwcp_protocol.messages.query import QueryReply
+from dwcp_protocol.messages.shared_replies import SharedReplies
+from dwcp_protocol.messages.watch import Page
 
 Answer = Reply | Committed | QueryReply | Page | BusyReply | Rejected
 """An answer to a client. It is sent as one tagged MessagePack frame."""

@@ -12,6 +12,7 @@ from typing import Final
 
 from aiohttp import web
 
+from dwcp_protocol.cluster.notices import NOTICE_PATH
 from dwcp_replica.api.backup import BackupHandler
 from dwcp_replica.api.bootstrap import BootstrapHandler
 from dwcp_replica.api.connect import ConnectHandler, OnTrace
@@ -24,9 +25,8 @@ from dwcp_replica.api.notices import NoticeHandler
 from dwcp_replica.api.observe import ObserveHandler
 from dwcp_replica.api.polled import drop_default_headers
 from dwcp_replica.api.problems import Problems, RequestError
-from dwcp_runtime.addresses import is_same_host
-from dwcp_runtime.http_server import Handler, HttpServer, doubt, runner_of
-from dwcp_runtime.wire.notices import NOTICE_PATH
+from dwcp_runtime.net.addresses import is_same_host
+from dwcp_runtime.server.http_server import Handler, HttpServer, doubt, runner_of
 
 _SHUTDOWN_TIMEOUT_S: Final = 0.5
 

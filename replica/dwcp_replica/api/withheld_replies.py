@@ -14,8 +14,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from dwcp.wire.constants import MAX_FRAME_BYTES
-from dwcp.wire.envelope import ReleaseReply, Reply, ReplyHash
+from dwcp_protocol.messages.constants import MAX_FRAME_BYTES
+from dwcp_protocol.messages.envelope import ReleaseReply, Reply, ReplyHash
 
 WITHHELD_BYTES_MAX: Final = MAX_FRAME_BYTES
 """The limit for the total size of withheld results. Further replies are sent whole."""

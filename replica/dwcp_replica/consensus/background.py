@@ -12,7 +12,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from dwcp.limits import Backoff
+from dwcp_protocol.limits import Backoff
 
 PAUSE: Final = Backoff(500, 60_000)
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final, Generic, TypeVar
 
-from dwcp_runtime.wire.peer import PeerMessage, encode_message
+from dwcp_protocol.cluster.peer import PeerMessage, encode_message
 
 SHARE_BYTES_MAX: Final = 24 * 1024 * 1024
 """The maximum share of one sender.

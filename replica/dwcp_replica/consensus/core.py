@@ -10,12 +10,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from dwcp.limits import transfer_ms
-from dwcp.wire.chain import Certificate, EntryHeader, vote_signing_bytes
-from dwcp.wire.constants import IN_FLIGHT_MAX
-from dwcp.wire.quorum import faulty_max, liars
-from dwcp.wire.records import EpochRecord, scope_of
-from dwcp.wire.signing import Signer, Verifier
+from dwcp_protocol.cluster.log import Entry
+from dwcp_protocol.cluster.peer import AnyElection, CheckpointVote, Commit, Prepare
+from dwcp_protocol.limits import transfer_ms
+from dwcp_protocol.messages.chain import Certificate, EntryHeader, vote_signing_bytes
+from dwcp_protocol.messages.constants import IN_FLIGHT_MAX
+from dwcp_protocol.messages.quorum import faulty_max, liars
+from dwcp_protocol.messages.records import EpochRecord, scope_of
+from dwcp_protocol.messages.signing import Signer, Verifier
 from dwcp_replica.consensus.budget import SMALL_BYTES, Budget
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.effects import (
@@ -44,8 +46,6 @@ from dwcp_replica.consensus.state.suspicion import Outage, Suspicion
 from dwcp_replica.consensus.state.timers import Timers
 from dwcp_replica.consensus.state.view import CurrentView
 from dwcp_replica.consensus.state_tree import StateTree
-from dwcp_runtime.wire.log import Entry
-from dwcp_runtime.wire.peer import AnyElection, CheckpointVote, Commit, Prepare
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

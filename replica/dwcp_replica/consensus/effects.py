@@ -18,16 +18,16 @@ from operator import attrgetter
 
 from msgspec import Struct, field
 
-from dwcp.wire.chain import Certificate, View
-from dwcp.wire.envelope import Envelope
-from dwcp.wire.epoch_chain import CertifiedRecord, PackedRecords
-from dwcp.wire.forged_answer import ForgedAnswer
-from dwcp.wire.signing import Count, Hash
-from dwcp.wire.sites import SitesOrder
-from dwcp_runtime.wire.epochs import Seal, SlotCertificate, SlotChange, SlotProposal, SlotValue
-from dwcp_runtime.wire.log import Entry, Evidence
-from dwcp_runtime.wire.peer import AnyElection, PeerMessage, ViewChange, Vote
-from dwcp_runtime.wire.switch import AdminOrder
+from dwcp_protocol.cluster.epochs import Seal, SlotCertificate, SlotChange, SlotProposal, SlotValue
+from dwcp_protocol.cluster.log import Entry, Evidence
+from dwcp_protocol.cluster.peer import AnyElection, PeerMessage, ViewChange, Vote
+from dwcp_protocol.cluster.switch import AdminOrder
+from dwcp_protocol.messages.chain import Certificate, View
+from dwcp_protocol.messages.envelope import Envelope
+from dwcp_protocol.messages.epoch_chain import CertifiedRecord, PackedRecords
+from dwcp_protocol.messages.forged_answer import ForgedAnswer
+from dwcp_protocol.messages.signing import Count, Hash
+from dwcp_protocol.messages.sites import SitesOrder
 
 EVERYONE = -1
 """The address of a message to all other members."""

@@ -13,12 +13,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from dwcp.wire.chain import Certificate
-from dwcp.wire.signing import ZERO_HASH
+from dwcp_protocol.cluster.log import Entry
+from dwcp_protocol.messages.chain import Certificate
+from dwcp_protocol.messages.signing import ZERO_HASH
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.epochs.past_epochs import PastEpochs
 from dwcp_replica.consensus.log.chain import Log
-from dwcp_runtime.wire.log import Entry
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,13 +16,25 @@ from typing import Any, Final
 
 from msgspec import structs
 
-from dwcp.wire.chain import Certificate, EntryHeader
-from dwcp.wire.constants import CLUSTER_VERSION
-from dwcp.wire.envelope import Envelope
-from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain, RecordsPage
-from dwcp.wire.records import EpochRecord, Member, new_version_problem
-from dwcp.wire.signing import Signer, Verifier
-from dwcp.wire.sites import SitesOrder
+from dwcp_protocol.cluster.epochs import EpochBound
+from dwcp_protocol.cluster.peer import (
+    Append,
+    CheckpointVote,
+    Commit,
+    PeerMessage,
+    Prepare,
+    PrePrepare,
+    Status,
+)
+from dwcp_protocol.cluster.state import StableCheckpoint
+from dwcp_protocol.cluster.switch import AdminOrder, SwitchRequest
+from dwcp_protocol.messages.chain import Certificate, EntryHeader
+from dwcp_protocol.messages.constants import CLUSTER_VERSION
+from dwcp_protocol.messages.envelope import Envelope
+from dwcp_protocol.messages.epoch_chain import CertifiedRecord, RecordChain, RecordsPage
+from dwcp_protocol.messages.records import EpochRecord, Member, new_version_problem
+from dwcp_protocol.messages.signing import Signer, Verifier
+from dwcp_protocol.messages.sites import SitesOrder
 from dwcp_replica.consensus import restore
 from dwcp_replica.consensus.core import Core, Setup
 from dwcp_replica.consensus.draw import Draw
@@ -78,18 +90,6 @@ from dwcp_replica.consensus.tables import (
     WAITING,
 )
 from dwcp_replica.consensus.transfer import catchup, checkpoints, state_transfer
-from dwcp_runtime.wire.epochs import EpochBound
-from dwcp_runtime.wire.peer import (
-    Append,
-    CheckpointVote,
-    Commit,
-    PeerMessage,
-    Prepare,
-    PrePrepare,
-    Status,
-)
-from dwcp_runtime.wire.state import StableCheckpoint
-from dwcp_runtime.wire.switch import AdminOrder, SwitchRequest
 
 DRIVERS: Final[dict[str, Callable[[], ProtocolDriver[Any]]]] = {
     "pbft": pbft.driver,

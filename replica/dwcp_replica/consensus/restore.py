@@ -14,7 +14,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
-from dwcp.wire.chain import Certificate
+from dwcp_protocol.cluster.log import Entry
+from dwcp_protocol.messages.chain import Certificate
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.effects import (
     BaseRecord,
@@ -29,7 +30,6 @@ from dwcp_replica.consensus.effects import (
 from dwcp_replica.consensus.log.chain import LogEntry, Point
 from dwcp_replica.consensus.rules import evidence
 from dwcp_replica.consensus.transfer import checkpoints, state_transfer
-from dwcp_runtime.wire.log import Entry
 
 
 @dataclass(frozen=True, slots=True)

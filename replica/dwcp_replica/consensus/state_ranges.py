@@ -24,9 +24,9 @@ from typing import Final
 
 import msgspec
 
-from dwcp.wire.constants import PAGE_RANGES, RECORD_EXTRA_BYTES
-from dwcp.wire.signing import HASH_BYTES, digest
-from dwcp_runtime.wire.state import StateRange
+from dwcp_protocol.cluster.state import StateRange
+from dwcp_protocol.messages.constants import PAGE_RANGES, RECORD_EXTRA_BYTES
+from dwcp_protocol.messages.signing import HASH_BYTES, digest
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _BLOCK: Final = 64

@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Protocol
 
+from dwcp_protocol.cluster.state import StateRange
 from dwcp_replica.consensus.state_ranges import RangeTable
-from dwcp_runtime.wire.state import StateRange
 
 
 class RangeReader(Protocol):

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from dwcp.wire.records import EpochRecord
+from dwcp_protocol.cluster.peer import Status
+from dwcp_protocol.messages.records import EpochRecord
 from dwcp_replica.consensus.effects import EvidenceFound
-from dwcp_runtime.wire.peer import Status
 
 
 class EngineStatus(Struct, frozen=True, kw_only=True):

@@ -10,16 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from dwcp.wire.epoch_chain import RecordsPage
-from dwcp.wire.forged_answer import ForgedAnswer
-from dwcp.wire.sites import SitesOrder
-from dwcp_replica.consensus.core import Core
-from dwcp_replica.consensus.driver import Handler
-from dwcp_replica.consensus.epochs import epoch_switch, idle, slot, version
-from dwcp_replica.consensus.epochs.manager import EpochManager
-from dwcp_replica.consensus.rules import election_store, evidence, peers
-from dwcp_replica.consensus.transfer import catchup, checkpoints, state_transfer
-from dwcp_runtime.wire.epochs import (
+from dwcp_protocol.cluster.epochs import (
     EpochReady,
     FetchEpoch,
     FetchHistory,
@@ -34,8 +25,8 @@ from dwcp_runtime.wire.epochs import (
     SlotVote,
     SwitchProof,
 )
-from dwcp_runtime.wire.log import DoubleVote, Equivocation, Fork
-from dwcp_runtime.wire.peer import (
+from dwcp_protocol.cluster.log import DoubleVote, Equivocation, Fork
+from dwcp_protocol.cluster.peer import (
     Entries,
     Fetch,
     FetchBodies,
@@ -46,8 +37,17 @@ from dwcp_runtime.wire.peer import (
     Status,
     ViewChange,
 )
-from dwcp_runtime.wire.state import FetchCheckpoint, FetchState, StableCheckpoint, StateChunk
-from dwcp_runtime.wire.switch import VersionOffer
+from dwcp_protocol.cluster.state import FetchCheckpoint, FetchState, StableCheckpoint, StateChunk
+from dwcp_protocol.cluster.switch import VersionOffer
+from dwcp_protocol.messages.epoch_chain import RecordsPage
+from dwcp_protocol.messages.forged_answer import ForgedAnswer
+from dwcp_protocol.messages.sites import SitesOrder
+from dwcp_replica.consensus.core import Core
+from dwcp_replica.consensus.driver import Handler
+from dwcp_replica.consensus.epochs import epoch_switch, idle, slot, version
+from dwcp_replica.consensus.epochs.manager import EpochManager
+from dwcp_replica.consensus.rules import election_store, evidence, peers
+from dwcp_replica.consensus.transfer import catchup, checkpoints, state_transfer
 
 SHARED: Final[dict[type[Any], Handler]] = {
     Equivocation: evidence.on_evidence,

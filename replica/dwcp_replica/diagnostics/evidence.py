@@ -20,22 +20,18 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from dwcp.base_errors import BadCluster
-from dwcp.directory import EPOCHS_FILE, no_cluster, stored_records
-from dwcp.identity import Ed25519Verifier
-from dwcp.net.http import open_session
-from dwcp.net.member_client import MemberClient, ask_all, clients_of, follow_chain, is_quorum
-from dwcp.trusted_history import Finding, TrustedHistory, weakest
-from dwcp.wire.decoders import canonical_decoder_of, json_decoder_of
-from dwcp.wire.epoch_chain import (
+from dwcp_protocol.cluster.log import Evidence
+from dwcp_protocol.errors import BadCluster
+from dwcp_protocol.messages.decoders import canonical_decoder_of, json_decoder_of
+from dwcp_protocol.messages.epoch_chain import (
     CertifiedRecord,
     RecordChain,
     read_records,
     records_file,
     signer_name,
 )
-from dwcp.wire.forged_answer import ForgedAnswer, has_witnesses, is_signed
-from dwcp.wire.records import (
+from dwcp_protocol.messages.forged_answer import ForgedAnswer, has_witnesses, is_signed
+from dwcp_protocol.messages.records import (
     EpochRecord,
     Member,
     OtherFormatError,
@@ -43,9 +39,19 @@ from dwcp.wire.records import (
     decode_genesis,
     scope_of,
 )
+from dwcp_protocol.trusted_history import Finding, TrustedHistory, weakest
 from dwcp_replica.consensus.log.certificates import Membership
 from dwcp_replica.consensus.rules.evidence import kind_of, position_of, proven_liar
-from dwcp_runtime.wire.log import Evidence
+from dwcp_runtime.files.client_directory import EPOCHS_FILE, no_cluster, stored_records
+from dwcp_runtime.identity import Ed25519Verifier
+from dwcp_runtime.net.http import open_session
+from dwcp_runtime.net.member_client import (
+    MemberClient,
+    ask_all,
+    clients_of,
+    follow_chain,
+    is_quorum,
+)
 
 PATIENCE_S: Final = 5.0
 """How long to wait for the other members after a quorum has answered. They may have more proofs."""

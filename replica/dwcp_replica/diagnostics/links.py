@@ -11,13 +11,13 @@ from typing import Any, Final
 
 import msgspec
 
-from dwcp.net.http import open_session
-from dwcp.net.member_client import ask_statuses, clients_of
-from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.quorum import agreed_values, faults
-from dwcp.wire.records import EpochRecord, Protocol
-from dwcp.wire.status import NetworkView, PeerView, StatusView
+from dwcp_protocol.messages.epoch_chain import RecordChain
+from dwcp_protocol.messages.quorum import agreed_values, faults
+from dwcp_protocol.messages.records import EpochRecord, Protocol
+from dwcp_protocol.messages.status import NetworkView, PeerView, StatusView
 from dwcp_replica.consensus.modes.predict import Costs, fitted_costs, ranking, work_per_round
+from dwcp_runtime.net.http import open_session
+from dwcp_runtime.net.member_client import ask_statuses, clients_of
 
 MEASURED_MS_MAX: Final = 3_600_000
 """Predictions ignore times that are negative or above this limit. A liar can report any number."""

@@ -12,8 +12,8 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta, Struct
 
-from dwcp.wire.quorum import size_problem
-from dwcp.wire.records import Protocol
+from dwcp_protocol.messages.quorum import size_problem
+from dwcp_protocol.messages.records import Protocol
 from dwcp_replica.consensus.modes.predict import Costs, Prediction, ranking
 
 Milliseconds = Annotated[float, Meta(ge=0, le=3_600_000)]

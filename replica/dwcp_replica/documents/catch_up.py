@@ -15,11 +15,11 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final
 
-from dwcp.crdt.replication.exchanges import Link
-from dwcp.wire.documents.operations import SyncMessage
-from dwcp.wire.signing import ZERO_HASH
+from dwcp_protocol.cluster.gossip import PARTS, Digests, Versions
+from dwcp_protocol.crdt.replication.exchanges import Link
+from dwcp_protocol.messages.documents.operations import SyncMessage
+from dwcp_protocol.messages.signing import ZERO_HASH
 from dwcp_replica.documents.gossip import Gossip
-from dwcp_runtime.wire.gossip import PARTS, Digests, Versions
 
 ASK_MS: Final = 1_000
 

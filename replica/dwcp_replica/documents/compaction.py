@@ -18,9 +18,9 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Final
 
-from dwcp.crdt import Document, OperationRefused
-from dwcp.wire.constants import FRONTIER_HEADS_MAX
-from dwcp_runtime.wire.volume import MIB
+from dwcp_protocol.cluster.volume import MIB
+from dwcp_protocol.crdt import Document, OperationRefused
+from dwcp_protocol.messages.constants import FRONTIER_HEADS_MAX
 
 RETENTION_S: Final = 7 * 86_400
 """The default age at which operations are due."""
@@ -70,7 +70,7 @@ def due(
     is_idle = idle_s >= max(IDLE_S, IDLE_S_PER_MIB * document.image_bytes / MIB)
     is_finished = is_idle and size_bytes >= IDLE_WORTH_BYTES
     # Members send no confirmation for a *late* operation, whose timestamp is too old (see
-    # `dwcp.crdt.coverage`). Its author must wait until the operation appears in an image. So make
+    # crdt/coverage.py). Its author must wait until the operation appears in an image. So make
     # the next image soon.
     is_awaited = bool(graph.coverage.closed and graph.late())
     is_urgent = is_large or is_needed or is_finished or is_awaited
@@ -115,7 +115,7 @@ def is_acceptable(document: Document, due_now: Due, heads: Collection[bytes]) ->
 def may_forget(document: Document, heads: Collection[bytes], rounds: int) -> bool:
     """True if this member votes for leaving the oldest sessions out of the next image.
 
-    An image lists sessions in order to recognize duplicate operations (see `dwcp.crdt.coverage`).
+    An image lists sessions in order to recognize duplicate operations (see crdt/coverage.py).
     Dropping sessions requires a unanimous vote. If the members don't agree soon, the compaction
     goes ahead and keeps the sessions.
     """

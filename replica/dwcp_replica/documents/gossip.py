@@ -10,7 +10,7 @@ Messages can be lost, so each member also starts a *round* of comparisons every 
 1. Member A sends a single digest of all its documents to FANOUT peers.
 2. If peer B has a different digest, B replies with one digest per partition (partitions.py).
 3. For each partition that differs, A sends the versions of its documents.
-4. A and B synchronize each document that differs (`dwcp.crdt.replication.exchanges`).
+4. A and B synchronize each document that differs (`dwcp_protocol.crdt.replication.exchanges`).
 
 Members also compare their documents when they connect. Clients are not involved in rounds, and
 receive only the documents that they have opened.
@@ -25,10 +25,18 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable
 from typing import Final, TypeVar
 
-from dwcp.crdt import DocumentStore, Operation, document_of
-from dwcp.crdt.replication.exchanges import DocumentUpdate, Exchanges, Link
-from dwcp.crdt.replication.image_transfer import Images
-from dwcp.wire.documents.gossip import (
+from dwcp_protocol.cluster.gossip import (
+    Digests,
+    GossipMessage,
+    Receipts,
+    RootDigest,
+    Versions,
+    part_of,
+)
+from dwcp_protocol.crdt import DocumentStore, Operation, document_of
+from dwcp_protocol.crdt.replication.exchanges import DocumentUpdate, Exchanges, Link
+from dwcp_protocol.crdt.replication.image_transfer import Images
+from dwcp_protocol.messages.documents.gossip import (
     Claim,
     Denied,
     Heads,
@@ -38,10 +46,9 @@ from dwcp.wire.documents.gossip import (
     Push,
     encode_gossip,
 )
-from dwcp.wire.documents.operations import SyncMessage
+from dwcp_protocol.messages.documents.operations import SyncMessage
 from dwcp_replica.documents.partitions import Partitions
 from dwcp_replica.documents.recent_changes import Announcement, RecentChanges, messages_of
-from dwcp_runtime.wire.gossip import Digests, GossipMessage, Receipts, RootDigest, Versions, part_of
 
 ROUND_MS: Final = 5_000
 FANOUT: Final = 3

@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from dwcp.crdt import Document
-from dwcp.wire.signing import digest
-from dwcp_runtime.wire.gossip import PARTS, VERSIONS_MAX, Version, Versions, part_of
+from dwcp_protocol.cluster.gossip import PARTS, VERSIONS_MAX, Version, Versions, part_of
+from dwcp_protocol.crdt import Document
+from dwcp_protocol.messages.signing import digest
 
 _EMPTY: Final = digest("document-versions")
 

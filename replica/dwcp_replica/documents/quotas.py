@@ -23,14 +23,21 @@ from typing import Final
 
 import msgspec
 
-from dwcp.crdt import BadValue, Document, DocumentStore, Operation, document_of
-from dwcp.crdt.document import OPERATION_BYTES
-from dwcp.crdt.document_state import without_undone_discards
-from dwcp.crdt.meter import OverBudget, decode_metered
-from dwcp.wire.documents.operations import Add, DeleteElements, Discard, Edit, Make, Remove
-from dwcp.wire.status import LimitUse
+from dwcp_protocol.cluster.volume import MIB, documents_file_bytes
+from dwcp_protocol.crdt import BadValue, Document, DocumentStore, Operation, document_of
+from dwcp_protocol.crdt.document import OPERATION_BYTES
+from dwcp_protocol.crdt.document_state import without_undone_discards
+from dwcp_protocol.crdt.meter import OverBudget, decode_metered
+from dwcp_protocol.messages.documents.operations import (
+    Add,
+    DeleteElements,
+    Discard,
+    Edit,
+    Make,
+    Remove,
+)
+from dwcp_protocol.messages.status import LimitUse
 from dwcp_replica.store.kv.keystore import KeyStore
-from dwcp_runtime.wire.volume import MIB, documents_file_bytes
 
 SHARE_BYTES_MAX: Final = 256 * MIB
 """The upper limit for the share. It is needed because members hold all documents in memory."""

@@ -16,11 +16,11 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from dwcp.crdt.replication.exchanges import Link
-from dwcp.wire.documents.gossip import CLAIMS_MAX, Claim
-from dwcp.wire.documents.operations import Receipt
+from dwcp_protocol.cluster.gossip import Receipts
+from dwcp_protocol.crdt.replication.exchanges import Link
+from dwcp_protocol.messages.documents.gossip import CLAIMS_MAX, Claim
+from dwcp_protocol.messages.documents.operations import Receipt
 from dwcp_replica.documents import Gossip
-from dwcp_runtime.wire.gossip import Receipts
 
 WAITING_MAX: Final = 65_536
 """The limit on how many receipts all clients together may wait for."""

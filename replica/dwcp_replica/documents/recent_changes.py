@@ -11,10 +11,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
-from dwcp.crdt import DocumentStore
-from dwcp.crdt.replication.exchanges import Link
-from dwcp.wire.constants import MAX_HEADS
-from dwcp.wire.documents.gossip import ANNOUNCED_MAX, DocumentHeads, Heads
+from dwcp_protocol.crdt import DocumentStore
+from dwcp_protocol.crdt.replication.exchanges import Link
+from dwcp_protocol.messages.constants import MAX_HEADS
+from dwcp_protocol.messages.documents.gossip import ANNOUNCED_MAX, DocumentHeads, Heads
 
 HEADS_MS: Final = 900
 """A little less than the time between two ticks of an idle member, so that no tick is missed."""

@@ -24,11 +24,11 @@ from dataclasses import dataclass, field
 from itertools import chain, zip_longest
 from typing import Final
 
-from dwcp.crdt import Document, DocumentStore, Operation, document_of
-from dwcp.crdt.authors import EpochAuthors
-from dwcp.crdt.document import DOCUMENT_BYTES, OPERATION_BYTES
-from dwcp.crdt.image import bytes_by_payer, content_bytes
-from dwcp.wire.status import LimitUse
+from dwcp_protocol.crdt import Document, DocumentStore, Operation, document_of
+from dwcp_protocol.crdt.authors import EpochAuthors
+from dwcp_protocol.crdt.document import DOCUMENT_BYTES, OPERATION_BYTES
+from dwcp_protocol.crdt.image import bytes_by_payer, content_bytes
+from dwcp_protocol.messages.status import LimitUse
 from dwcp_replica.documents.quotas import REMOVALS, Quotas, edits_of
 from dwcp_replica.store.kv.keystore import KeyStore
 

@@ -23,13 +23,13 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from dwcp.wire.chain import EntryHeader
+from dwcp_protocol.cluster.peer import AnyElection
+from dwcp_protocol.messages.chain import EntryHeader
 from dwcp_replica.consensus.effects import BranchRecord, ElectionRecord, EntryRecord, Record
 from dwcp_replica.durable.faults import DiskFailure
 from dwcp_replica.durable.files import NO_SPACE
 from dwcp_replica.durable.segment import SALT_BYTES, SegmentHeader, encode_record
-from dwcp_runtime.files import make_directory, replace_file
-from dwcp_runtime.wire.peer import AnyElection
+from dwcp_runtime.files.atomic import make_directory, replace_file
 
 _SUFFIX: Final = ".kept"
 

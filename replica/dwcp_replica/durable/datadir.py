@@ -28,10 +28,8 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from dwcp import system
-from dwcp.identity import Ed25519Signer, KeyFileError
-from dwcp.wire.constants import CLUSTER_VERSION_MIN
-from dwcp.wire.records import (
+from dwcp_protocol.messages.constants import CLUSTER_VERSION_MIN
+from dwcp_protocol.messages.records import (
     OTHER_FORMAT,
     SignedGenesis,
     decode_genesis,
@@ -54,9 +52,18 @@ from dwcp_replica.durable.rekey import MEMBER as _MEMBER
 from dwcp_replica.durable.rekey import MemberFile, write_member
 from dwcp_replica.durable.space import SPARE
 from dwcp_replica.durable.version_marker import marked_version, marker_name
-from dwcp_runtime import self_signed
-from dwcp_runtime.files import DRAFTS, PRIVATE, PUBLIC, make_directory, replace_file, sync_directory
-from dwcp_runtime.gitignore import GITIGNORE, ignore_data_directory
+from dwcp_runtime import system
+from dwcp_runtime.files.atomic import (
+    DRAFTS,
+    PRIVATE,
+    PUBLIC,
+    make_directory,
+    replace_file,
+    sync_directory,
+)
+from dwcp_runtime.files.gitignore import GITIGNORE, ignore_data_directory
+from dwcp_runtime.identity import Ed25519Signer, KeyFileError
+from dwcp_runtime.tls import self_signed
 
 _LOCK: Final = "LOCK"
 _REFUSALS: Final = "refusals"

@@ -16,14 +16,14 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final
 
-from dwcp import system
-from dwcp.crdt.document import Dump
-from dwcp.documents.errors import DocumentFileError, DocumentFileFull
-from dwcp.documents.file import DocumentFile, head_row
+from dwcp_protocol.crdt.document import Dump
 from dwcp_replica.durable.faults import DiskFailure, DiskFull, ForeignDirectory
 from dwcp_replica.durable.files import disk_errors, raise_if_exhausted
 from dwcp_replica.durable.log_check import STEP_BYTES
-from dwcp_runtime.files import sync_directory
+from dwcp_runtime import system
+from dwcp_runtime.documents.errors import DocumentFileError, DocumentFileFull
+from dwcp_runtime.documents.file import DocumentFile, head_row
+from dwcp_runtime.files.atomic import sync_directory
 
 STEP_S: Final = 0.005
 _DAMAGE: Final = ("SQLITE_CORRUPT", "SQLITE_NOTADB", "SQLITE_IOERR_READ", "SQLITE_IOERR_CORRUPTFS")

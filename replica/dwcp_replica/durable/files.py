@@ -13,9 +13,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from dwcp import system
 from dwcp_replica.durable.faults import DiskFailure, DiskFull
-from dwcp_runtime.files import sync_directory
+from dwcp_runtime import system
+from dwcp_runtime.files.atomic import sync_directory
 
 NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 """The error numbers that mean that the disk is full."""

@@ -23,13 +23,13 @@ from typing import BinaryIO, Final
 
 import lmdb
 
-from dwcp import system
+from dwcp_protocol.cluster.state import StateRange
 from dwcp_replica.consensus.state_ranges import RangeTable
 from dwcp_replica.durable.faults import DiskFailure, DiskFull
 from dwcp_replica.durable.lmdb_table import LmdbTable
 from dwcp_replica.store.digest import LISTING
-from dwcp_runtime.large_files import STEP_BYTES, NoRoomError, check_room, free_gradually
-from dwcp_runtime.wire.state import StateRange
+from dwcp_runtime import system
+from dwcp_runtime.files.large_files import STEP_BYTES, NoRoomError, check_room, free_gradually
 
 DATA: Final = "data.mdb"
 

@@ -36,7 +36,7 @@ from dwcp_replica.durable.overlay import Overlay
 from dwcp_replica.store.digest import RANGE, RangeDigest, load_table
 from dwcp_replica.store.layout import EVENT, after
 from dwcp_replica.store.records import Target, check_record, check_records
-from dwcp_runtime.large_files import scratch_directory
+from dwcp_runtime.files.large_files import scratch_directory
 
 MAP_BYTES: Final = 32 * 1024**3
 """The initial address space. It needs no memory or disk space, and doubles when it is full."""

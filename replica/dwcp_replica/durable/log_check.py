@@ -13,10 +13,10 @@ from typing import Final
 
 import msgspec
 
-from dwcp import system
 from dwcp_replica.durable.files import has_content, raise_if_exhausted
 from dwcp_replica.durable.recovery import STATE, LogState, segment_path
 from dwcp_replica.durable.segment import HEADER_BYTES, SegmentError, SegmentHeader, read_payloads
+from dwcp_runtime import system
 
 STEP_BYTES: Final = 256 * 1024
 

@@ -11,9 +11,9 @@ from typing import Final
 
 import msgspec
 
-from dwcp.wire.status import FORGED_ANSWER, EvidenceView
+from dwcp_protocol.messages.status import FORGED_ANSWER, EvidenceView
 from dwcp_replica.durable.faults import DiskFailure
-from dwcp_runtime.files import DirectorySyncError, make_directory, replace_file
+from dwcp_runtime.files.atomic import DirectorySyncError, make_directory, replace_file
 
 PROOFS_MAX: Final = 256
 """How many proofs are kept. Older proofs are deleted, since those liars were removed long ago."""

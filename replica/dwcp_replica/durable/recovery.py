@@ -23,7 +23,7 @@ from msgspec import Struct
 from dwcp_replica.durable.files import has_content
 from dwcp_replica.durable.segment import DamageKind, SegmentError, SegmentHeader, scan_segment
 from dwcp_replica.durable.sync_mark import read_sync_mark
-from dwcp_runtime.files import replace_file
+from dwcp_runtime.files.atomic import replace_file
 
 STATE: Final = "state.json"
 SYNC_FAILED: Final = "sync-failed"

@@ -20,9 +20,9 @@ from typing import Final, Literal
 import msgspec
 from msgspec import Struct
 
-from dwcp.identity import Ed25519Signer, KeyFileError
 from dwcp_replica.durable.files import erase_file
-from dwcp_runtime.files import replace_file, sync_directory
+from dwcp_runtime.files.atomic import replace_file, sync_directory
+from dwcp_runtime.identity import Ed25519Signer, KeyFileError
 
 MEMBER: Final = "member.json"
 KEY: Final = "identity.key"

@@ -20,11 +20,11 @@ from pathlib import Path
 
 import msgspec
 
-from dwcp.wire.chain import EntryHeader
-from dwcp.wire.epoch_chain import CertifiedRecord
+from dwcp_protocol.cluster.log import Entry
+from dwcp_protocol.messages.chain import EntryHeader
+from dwcp_protocol.messages.epoch_chain import CertifiedRecord
 from dwcp_replica.consensus.effects import EntryRecord, EpochBegun, Record, expanded
 from dwcp_replica.durable.segment import SegmentError, read_payloads
-from dwcp_runtime.wire.log import Entry
 
 _decoder = msgspec.msgpack.Decoder(Record)
 

@@ -24,7 +24,7 @@ from dwcp_replica.durable.segment import (
     SegmentHeader,
     frame_at,
 )
-from dwcp_runtime.files import PIECE_BYTES
+from dwcp_runtime.files.atomic import PIECE_BYTES
 
 REPAIRED_BYTES_MAX: Final = 16 * 1024
 """The work to find a flipped bit grows with the square of the size."""

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from dwcp import system
+from dwcp_runtime import system
 
 SPARE: Final = "spare"
 _BLOCK_BYTES: Final = 512

@@ -59,15 +59,15 @@ from typing import Final
 
 import lmdb
 
-from dwcp import system
+from dwcp_protocol.cluster.state import StateRange
 from dwcp_replica.consensus.state_ranges import listing_hash, listing_of
 from dwcp_replica.durable.faults import DiskFailure, DiskFull
 from dwcp_replica.durable.files import NO_SPACE, disk_errors
 from dwcp_replica.durable.lmdb_file import DATA
 from dwcp_replica.durable.lmdb_records import MAP_BYTES, LmdbRecords
-from dwcp_runtime.files import make_directory, replace_file, sync_directory
+from dwcp_runtime import system
+from dwcp_runtime.files.atomic import make_directory, replace_file, sync_directory
 from dwcp_runtime.progress import OnProgress, Progress, ignore_progress
-from dwcp_runtime.wire.state import StateRange
 
 CHECK_AT_START_S: Final = 0.25
 CHECK_EVERY_S: Final = 24 * 3600.0

@@ -17,8 +17,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from dwcp import system
-from dwcp_runtime.files import PRIVATE
+from dwcp_runtime import system
+from dwcp_runtime.files.atomic import PRIVATE
 
 SYNC_MARK: Final = "synced"
 

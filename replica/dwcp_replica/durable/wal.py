@@ -66,8 +66,7 @@ from typing import Final
 
 import msgspec
 
-from dwcp import system
-from dwcp.wire.signing import digest
+from dwcp_protocol.messages.signing import digest
 from dwcp_replica.consensus.effects import Record
 from dwcp_replica.durable.archive import Signed, evidence_in
 from dwcp_replica.durable.faults import DiskFailure, DiskFull, ForeignDirectory, LogDamaged
@@ -84,7 +83,8 @@ from dwcp_replica.durable.recovery import (
 from dwcp_replica.durable.retained_log import retire
 from dwcp_replica.durable.segment import HEADER_BYTES, SALT_BYTES, SegmentHeader, encode_record
 from dwcp_replica.durable.sync_mark import SyncMark
-from dwcp_runtime.files import make_directory, replace_file, sync_directory
+from dwcp_runtime import system
+from dwcp_runtime.files.atomic import make_directory, replace_file, sync_directory
 
 SEGMENT_BYTES: Final = 64 * 1024 * 1024
 WRITE_BYTES: Final = 256 * 1024

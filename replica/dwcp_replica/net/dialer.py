@@ -22,20 +22,20 @@ from typing import Any, Final, Protocol
 import aiohttp
 import msgspec
 
-from dwcp.limits import Backoff
-from dwcp.limits.channel import QUEUE_BYTES_MAX, Channel
-from dwcp.net.dial import host_of
-from dwcp.net.frame_rules import FrameError
-from dwcp.net.resolve import lookup_problem
-from dwcp.wire.constants import MAX_FRAME_BYTES
-from dwcp.wire.records import Member
+from dwcp_protocol.cluster.peer import PeerMessage, encode_message, is_proposal
+from dwcp_protocol.limits import Backoff
+from dwcp_protocol.limits.channel import QUEUE_BYTES_MAX, Channel
+from dwcp_protocol.messages.constants import MAX_FRAME_BYTES
+from dwcp_protocol.messages.records import Member
 from dwcp_replica.consensus.modes.meter import TcpSample
 from dwcp_replica.net.counters import PeerCounters
 from dwcp_replica.net.hello import HEARTBEAT_S, HELLO_TIMEOUT_S, PEER_PATH, answer, is_from
 from dwcp_replica.net.roster import Roster
 from dwcp_replica.net.tcp_info import is_stalled, sample
-from dwcp_runtime.frame_socket import HELLO_BYTES_MAX, FrameSocket, dial
-from dwcp_runtime.wire.peer import PeerMessage, encode_message, is_proposal
+from dwcp_runtime.net.dial import host_of
+from dwcp_runtime.net.frame_rules import FrameError
+from dwcp_runtime.net.resolve import lookup_problem
+from dwcp_runtime.server.frame_socket import HELLO_BYTES_MAX, FrameSocket, dial
 
 REDIAL: Final = Backoff(50, 2000)
 STALL_CHECK_S: Final = 0.5

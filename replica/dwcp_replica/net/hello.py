@@ -21,10 +21,10 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta, Struct
 
-from dwcp.net.frame_rules import FrameError
-from dwcp.wire.decoders import decoder_of
-from dwcp.wire.hello import NONCE_BYTES
-from dwcp.wire.signing import Count, PublicKey, Scope, Signature, Signer, Verifier
+from dwcp_protocol.messages.decoders import decoder_of
+from dwcp_protocol.messages.hello import NONCE_BYTES
+from dwcp_protocol.messages.signing import Count, PublicKey, Scope, Signature, Signer, Verifier
+from dwcp_runtime.net.frame_rules import FrameError
 
 PEER_PATH: Final = "/dwcp/v1/peer"
 HELLO_TIMEOUT_S: Final = 5.0

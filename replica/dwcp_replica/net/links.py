@@ -25,12 +25,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
-from dwcp.wire.records import Member, ModePolicy
-from dwcp.wire.signing import Signer, Verifier
-from dwcp_replica.consensus.modes.meter import LinkSamples, TcpSample
-from dwcp_replica.consensus.modes.reach import Link
-from dwcp_replica.net.counters import PeerCounters
-from dwcp_runtime.wire.links import (
+from dwcp_protocol.cluster.links import (
     NONCE_BYTES,
     ROW_MAX,
     RTT_US_MAX,
@@ -41,6 +36,11 @@ from dwcp_runtime.wire.links import (
     encode_link_message,
     pong_signing_bytes,
 )
+from dwcp_protocol.messages.records import Member, ModePolicy
+from dwcp_protocol.messages.signing import Signer, Verifier
+from dwcp_replica.consensus.modes.meter import LinkSamples, TcpSample
+from dwcp_replica.consensus.modes.reach import Link
+from dwcp_replica.net.counters import PeerCounters
 
 PINGS_PER_ROUND: Final = 5
 FIRST_ROUND_S: Final = 1.0

@@ -26,15 +26,15 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable, Sequence
 
-from dwcp.wire.documents.gossip import Claim, ImagePart
-from dwcp.wire.documents.operations import SyncMessage
-from dwcp.wire.epoch_chain import RecordsPage
-from dwcp.wire.records import EpochRecord, Member
+from dwcp_protocol.cluster.epochs import History
+from dwcp_protocol.cluster.gossip import PeerFrame
+from dwcp_protocol.cluster.peer import Status
+from dwcp_protocol.cluster.state import StableCheckpoint, StateChunk
+from dwcp_protocol.messages.documents.gossip import Claim, ImagePart
+from dwcp_protocol.messages.documents.operations import SyncMessage
+from dwcp_protocol.messages.epoch_chain import RecordsPage
+from dwcp_protocol.messages.records import EpochRecord, Member
 from dwcp_replica.net.hello import LocalMember
-from dwcp_runtime.wire.epochs import History
-from dwcp_runtime.wire.gossip import PeerFrame
-from dwcp_runtime.wire.peer import Status
-from dwcp_runtime.wire.state import StableCheckpoint, StateChunk
 
 
 class Roster:

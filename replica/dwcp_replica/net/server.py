@@ -22,20 +22,20 @@ from typing import Final, get_args
 import msgspec
 from aiohttp import WSCloseCode, web
 
-from dwcp.limits.channel import PART_BYTES, Assembler
-from dwcp.net.frame_rules import CLOSE_S_MAX, FrameError
-from dwcp.wire.constants import MAX_FRAME_BYTES
-from dwcp.wire.hello import NONCE_BYTES
-from dwcp.wire.signing import Verifier
+from dwcp_protocol.cluster.gossip import GossipMessage, PeerFrame, decode_frame
+from dwcp_protocol.cluster.links import LinkMessage
+from dwcp_protocol.cluster.state_samples import StateSamples
+from dwcp_protocol.limits.channel import PART_BYTES, Assembler
+from dwcp_protocol.messages.constants import MAX_FRAME_BYTES
+from dwcp_protocol.messages.hello import NONCE_BYTES
+from dwcp_protocol.messages.signing import Verifier
 from dwcp_replica.net.counters import PeerCounters
 from dwcp_replica.net.hello import HEARTBEAT_S, HELLO_TIMEOUT_S, PEER_PATH, check
 from dwcp_replica.net.roster import Roster
 from dwcp_replica.net.throttle import Throttle
-from dwcp_runtime.frame_socket import FrameSocket, serve_websocket
-from dwcp_runtime.http_server import HttpServer, doubt, exempt, runner_of
-from dwcp_runtime.wire.gossip import GossipMessage, PeerFrame, decode_frame
-from dwcp_runtime.wire.links import LinkMessage
-from dwcp_runtime.wire.state_samples import StateSamples
+from dwcp_runtime.net.frame_rules import CLOSE_S_MAX, FrameError
+from dwcp_runtime.server.frame_socket import FrameSocket, serve_websocket
+from dwcp_runtime.server.http_server import HttpServer, doubt, exempt, runner_of
 
 REPORT_EVERY_S: Final = 60.0
 _PAUSE_MS_MIN: Final = 10

@@ -13,8 +13,8 @@ import socket
 import struct
 from typing import Final, Protocol
 
-from dwcp.system import TCP_INFO
 from dwcp_replica.consensus.modes.meter import TcpSample
+from dwcp_runtime.system import TCP_INFO
 
 STALLED_TIMEOUTS_MIN: Final = 2
 """A stalled connection has had at least this many retransmission timeouts in a row.

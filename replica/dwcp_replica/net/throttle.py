@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from dwcp.limits import Allowance
+from dwcp_protocol.limits import Allowance
 from dwcp_replica.consensus.effects import MessageRefused, Ready
 
 SHARE: Final = 0.2

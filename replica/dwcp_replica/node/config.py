@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Final
 
 from dwcp_replica.limits import NodeLimits
-from dwcp_runtime.addresses import split_address
-from dwcp_runtime.certificates import TlsFiles
+from dwcp_runtime.net.addresses import split_address
+from dwcp_runtime.tls.certificates import TlsFiles
 
 EXIT_STOPPED: Final = 0
 EXIT_MACHINE: Final = 69

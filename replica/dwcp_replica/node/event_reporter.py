@@ -13,8 +13,8 @@ from collections.abc import Callable
 
 import msgspec
 
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.status import EvidenceView
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.status import EvidenceView
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.consensus.effects import (
     CheckpointStable,

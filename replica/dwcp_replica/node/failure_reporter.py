@@ -16,8 +16,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from dwcp.wire.envelope import Envelope
-from dwcp.wire.signing import Signer
+from dwcp_protocol.messages.envelope import Envelope
+from dwcp_protocol.messages.signing import Signer
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.store.member_operations import member_envelope
 from dwcp_replica.store.store import Outcome, Store

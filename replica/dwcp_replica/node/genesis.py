@@ -22,12 +22,9 @@ from typing import Final
 
 import msgspec
 
-from dwcp.identity import Ed25519Verifier
-from dwcp.net.http import open_session
-from dwcp.net.member_client import MemberClient, ask_all, clients_of
-from dwcp.wire.decoders import canonical_decoder_of
-from dwcp.wire.epoch_chain import Invitation, RecordChain
-from dwcp.wire.records import (
+from dwcp_protocol.messages.decoders import canonical_decoder_of
+from dwcp_protocol.messages.epoch_chain import Invitation, RecordChain
+from dwcp_protocol.messages.records import (
     EpochRecord,
     Identity,
     SignedGenesis,
@@ -42,6 +39,9 @@ from dwcp_replica.api.problems import RequestError
 from dwcp_replica.durable.datadir import DataDirectory
 from dwcp_replica.durable.faults import ForeignDirectory, GenesisConflict
 from dwcp_replica.node.config import NodeConfig
+from dwcp_runtime.identity import Ed25519Verifier
+from dwcp_runtime.net.http import open_session
+from dwcp_runtime.net.member_client import MemberClient, ask_all, clients_of
 
 ASK_PEERS_EVERY_S: Final = 1.0
 

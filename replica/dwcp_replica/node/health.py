@@ -16,13 +16,13 @@ import time
 from dataclasses import dataclass
 from typing import Final
 
-from dwcp.wire.status import LinkState, Suspicion
+from dwcp_protocol.cluster.peer import Status
+from dwcp_protocol.messages.status import LinkState, Suspicion
 from dwcp_replica.consensus.status import EngineStatus
 from dwcp_replica.node.engine.runner import Engine
 from dwcp_replica.node.mesh import Mesh
-from dwcp_runtime.outage_log import OutageLog
-from dwcp_runtime.waiting import monotonic_ms
-from dwcp_runtime.wire.peer import Status
+from dwcp_runtime.logs.outage_log import OutageLog
+from dwcp_runtime.server.waiting import monotonic_ms
 
 PATIENCE_TIMEOUTS: Final = 3
 """A member is unhealthy after making no progress for this multiple of the request timeout."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from dwcp.wire.status import LimitUse
+from dwcp_protocol.messages.status import LimitUse
 from dwcp_replica.api.connection_limit import ConnectionLimit
 from dwcp_replica.consensus.log.shares import shares_of
 from dwcp_replica.node.running_replica import RunningReplica

@@ -16,10 +16,10 @@ from typing import Final
 
 from opentelemetry.trace import SpanKind, get_current_span, set_span_in_context
 
-from dwcp.tracing.export import W3C, get_tracer
-from dwcp.wire.hello import TraceNote
+from dwcp_protocol.messages.hello import TraceNote
 from dwcp_replica.consensus.effects import CertificateRecord, EntryRecord, Ready
 from dwcp_replica.store.store import Outcome
+from dwcp_runtime.tracing.export import W3C, get_tracer
 
 KEPT_MAX: Final = 1024
 """The maximum number of remembered notes, and also of remembered log entries.

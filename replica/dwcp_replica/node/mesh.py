@@ -19,18 +19,18 @@ import ssl
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final, Protocol
 
-from dwcp.wire.records import EpochRecord, Member
-from dwcp.wire.signing import Signer, Verifier
+from dwcp_protocol.cluster.gossip import GossipMessage, PeerFrame
+from dwcp_protocol.cluster.links import LinkMessage, Ping, Pong
+from dwcp_protocol.cluster.peer import PeerMessage
+from dwcp_protocol.cluster.state_samples import StateSamples
+from dwcp_protocol.messages.records import EpochRecord, Member
+from dwcp_protocol.messages.signing import Signer, Verifier
 from dwcp_replica.net.counters import PeerCounters
 from dwcp_replica.net.dialer import LowPriorityFrames, PeerDialer
 from dwcp_replica.net.hello import LocalMember
 from dwcp_replica.net.roster import Roster
 from dwcp_replica.net.server import PeerServer
 from dwcp_replica.node.config import Address
-from dwcp_runtime.wire.gossip import GossipMessage, PeerFrame
-from dwcp_runtime.wire.links import LinkMessage, Ping, Pong
-from dwcp_runtime.wire.peer import PeerMessage
-from dwcp_runtime.wire.state_samples import StateSamples
 
 LEAVING_S_MAX: Final = 30.0
 """How long a removed member may take to hand over its documents.

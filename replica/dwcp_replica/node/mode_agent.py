@@ -22,8 +22,8 @@ from dataclasses import asdict
 from functools import partial
 from typing import Final
 
-from dwcp.wire.records import EpochRecord, ModePolicy
-from dwcp.wire.signing import Signer, Verifier
+from dwcp_protocol.messages.records import EpochRecord, ModePolicy
+from dwcp_protocol.messages.signing import Signer, Verifier
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.consensus.effects import HandOver, Submit
 from dwcp_replica.consensus.modes.decide import Mode, fell_back, mode_in_force
@@ -36,7 +36,7 @@ from dwcp_replica.node.supervisor import Work
 from dwcp_replica.store.modes import WantedLeader
 from dwcp_replica.store.network_reporter import NetworkReporter
 from dwcp_replica.store.store import Store
-from dwcp_runtime.waiting import monotonic_ms
+from dwcp_runtime.server.waiting import monotonic_ms
 
 PLACE_ROUNDS: Final = 60
 """A leader waits this many measurement rounds before it yields to a better-connected member."""

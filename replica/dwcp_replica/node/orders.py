@@ -12,14 +12,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from dwcp.identity import Ed25519Verifier
-from dwcp.wire.records import EpochRecord, Member, scope_of
-from dwcp.wire.sites import SitesOrder
+from dwcp_protocol.cluster.rekey import KeyRequest, request_fault
+from dwcp_protocol.cluster.site_rules import order_problem
+from dwcp_protocol.cluster.switch import AdminOrder
+from dwcp_protocol.messages.records import EpochRecord, Member, scope_of
+from dwcp_protocol.messages.sites import SitesOrder
 from dwcp_replica.consensus.log.certificates import Membership
 from dwcp_replica.consensus.rules.triggers import admin_order_fault
-from dwcp_runtime.wire.rekey import KeyRequest, request_fault
-from dwcp_runtime.wire.site_rules import order_problem
-from dwcp_runtime.wire.switch import AdminOrder
+from dwcp_runtime.identity import Ed25519Verifier
 
 Refusal = tuple[str, str]
 """A reason code and a message."""

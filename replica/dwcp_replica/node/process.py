@@ -27,12 +27,21 @@ from typing import Final
 
 from msgspec import structs
 
-from dwcp import tracing
-from dwcp.wire.chain import EntryHeader
-from dwcp.wire.epoch_chain import CertifiedRecord
-from dwcp.wire.records import EpochRecord, Identity, SignedGenesis, scope_of
-from dwcp.wire.sites import SitesOrder
-from dwcp.wire.status import DISK_IS_FULL, EvidenceView, HistoryQuery, Phase, StatusView
+from dwcp_protocol.cluster.backup import ResultMarks
+from dwcp_protocol.cluster.log import Entry
+from dwcp_protocol.cluster.rekey import KeyRequest, NextKey
+from dwcp_protocol.cluster.switch import AdminOrder
+from dwcp_protocol.messages.chain import EntryHeader
+from dwcp_protocol.messages.epoch_chain import CertifiedRecord
+from dwcp_protocol.messages.records import EpochRecord, Identity, SignedGenesis, scope_of
+from dwcp_protocol.messages.sites import SitesOrder
+from dwcp_protocol.messages.status import (
+    DISK_IS_FULL,
+    EvidenceView,
+    HistoryQuery,
+    Phase,
+    StatusView,
+)
 from dwcp_replica.api.host import STOPPING
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.api.problems import RequestError
@@ -68,15 +77,12 @@ from dwcp_replica.node.startup import recover
 from dwcp_replica.node.supervisor import TaskSupervisor, leaves
 from dwcp_replica.store.failed_steps import MachineError
 from dwcp_replica.store.records import View
-from dwcp_runtime.certificates import TlsFiles, renewing_context
-from dwcp_runtime.directory_watch import DirectoryWatch
+from dwcp_runtime import tracing
+from dwcp_runtime.files.directory_watch import DirectoryWatch
 from dwcp_runtime.progress import Progress
-from dwcp_runtime.self_signed import temporary_context
-from dwcp_runtime.waiting import wait_at_most
-from dwcp_runtime.wire.backup import ResultMarks
-from dwcp_runtime.wire.log import Entry
-from dwcp_runtime.wire.rekey import KeyRequest, NextKey
-from dwcp_runtime.wire.switch import AdminOrder
+from dwcp_runtime.server.waiting import wait_at_most
+from dwcp_runtime.tls.certificates import TlsFiles, renewing_context
+from dwcp_runtime.tls.self_signed import temporary_context
 
 _REASONS: Final[dict[type[DataFault], str]] = {
     MissingDirectory: "missing",

@@ -4,7 +4,7 @@ process.py calls `status` when the operator or the CLI asks for the status. It c
 the metrics are scraped. Both functions collect their figures from the components of the running
 replica. During startup, the status only says who the replica is and why it is not voting.
 
-`StatusView` (dwcp/wire/status.py) explains the fields, and api/metrics.py explains the gauges.
+`StatusView` (messages/status.py) explains the fields, and api/metrics.py explains the gauges.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from typing import Any, Final, Literal
 
 from msgspec.structs import replace
 
-from dwcp.wire.audit import NO_ARCHIVE, TrailPosition
-from dwcp.wire.constants import CLUSTER_VERSION
-from dwcp.wire.quorum import liars, quorum
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.status import (
+from dwcp_protocol.messages.audit import NO_ARCHIVE, TrailPosition
+from dwcp_protocol.messages.constants import CLUSTER_VERSION
+from dwcp_protocol.messages.quorum import liars, quorum
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.status import (
     FORGED_ANSWER,
     EvidenceSummary,
     HistoryQuery,

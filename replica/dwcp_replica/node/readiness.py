@@ -12,9 +12,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from dwcp.wire.query import Read, may_be_old
-from dwcp.wire.quorum import quorum
-from dwcp.wire.status import COPYING_STATE, DISK_IS_FULL, Progress
+from dwcp_protocol.messages.query import Read, may_be_old
+from dwcp_protocol.messages.quorum import quorum
+from dwcp_protocol.messages.status import COPYING_STATE, DISK_IS_FULL, Progress
 from dwcp_replica.node.engine.runner import Engine
 from dwcp_replica.node.standing import Standing
 from dwcp_replica.store.store import Store

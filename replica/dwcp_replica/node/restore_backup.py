@@ -23,23 +23,23 @@ from urllib.request import Request
 
 import msgspec
 
-from dwcp.crdt.document import Dump
-from dwcp.documents.errors import DocumentFileError
-from dwcp.documents.file import DocumentFile
-from dwcp.identity import Ed25519Verifier
-from dwcp.net.dial import connect_blocking
-from dwcp.trusted_history import TrustedHistory
-from dwcp.wire.records import Origin, SignedGenesis
+from dwcp_protocol.cluster.backup import BackupDamagedError, parts_of
+from dwcp_protocol.crdt.document import Dump
+from dwcp_protocol.messages.records import Origin, SignedGenesis
+from dwcp_protocol.trusted_history import TrustedHistory
 from dwcp_replica.durable.datadir import DataDirectory
 from dwcp_replica.durable.faults import DiskFull
 from dwcp_replica.durable.state_files import StateDirectory
 from dwcp_replica.node.config import NodeConfig
 from dwcp_replica.store.backup.errors import BackupFaultError
 from dwcp_replica.store.backup.state import Importer
-from dwcp_runtime.certificates import TlsFiles, pinning_context
-from dwcp_runtime.files import PIECE_BYTES, pieces_of, replace_file
+from dwcp_runtime.documents.errors import DocumentFileError
+from dwcp_runtime.documents.file import DocumentFile
+from dwcp_runtime.files.atomic import PIECE_BYTES, pieces_of, replace_file
+from dwcp_runtime.identity import Ed25519Verifier
+from dwcp_runtime.net.dial import connect_blocking
 from dwcp_runtime.progress import OnProgress, counted, ignore_progress
-from dwcp_runtime.wire.backup import BackupDamagedError, parts_of
+from dwcp_runtime.tls.certificates import TlsFiles, pinning_context
 
 DONE: Final = "restored.json"
 TASK: Final = "restoring the backup"

@@ -20,9 +20,9 @@ from typing import Final
 
 from msgspec.structs import astuple
 
+from dwcp_protocol.cluster.backup import RESULT_MARKS_MAX, RESULTS_HASH_BYTES, ResultMark
 from dwcp_replica.store.machine import ResultMarks
-from dwcp_runtime.files import PRIVATE
-from dwcp_runtime.wire.backup import RESULT_MARKS_MAX, RESULTS_HASH_BYTES, ResultMark
+from dwcp_runtime.files.atomic import PRIVATE
 
 _MARK: Final = struct.Struct(f">QL{RESULTS_HASH_BYTES}sQQ?")
 _SLOT: Final = struct.Struct(f">{_MARK.size}sL")

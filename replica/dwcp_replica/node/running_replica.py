@@ -20,11 +20,16 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from dwcp.wire.envelope import Envelope
-from dwcp.wire.epoch_chain import CertifiedRecord, RecordsPage
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.signing import Signer
-from dwcp.wire.sites import SitesOrder
+from dwcp_protocol.cluster.gossip import GossipMessage
+from dwcp_protocol.cluster.peer import Forward, PeerMessage
+from dwcp_protocol.cluster.rekey import KeyRequest, NextKey
+from dwcp_protocol.cluster.state_samples import StateSamples
+from dwcp_protocol.cluster.switch import AdminOrder
+from dwcp_protocol.messages.envelope import Envelope
+from dwcp_protocol.messages.epoch_chain import CertifiedRecord, RecordsPage
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.signing import Signer
+from dwcp_protocol.messages.sites import SitesOrder
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.consensus.effects import (
     EVERYONE,
@@ -70,14 +75,9 @@ from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.lease_voter import LeaseVoter
 from dwcp_replica.store.machine import load_machine
 from dwcp_replica.store.store import Outcome
-from dwcp_runtime.certificates import TlsFiles
 from dwcp_runtime.progress import Progress
-from dwcp_runtime.waiting import monotonic_ms, wait_at_most
-from dwcp_runtime.wire.gossip import GossipMessage
-from dwcp_runtime.wire.peer import Forward, PeerMessage
-from dwcp_runtime.wire.rekey import KeyRequest, NextKey
-from dwcp_runtime.wire.state_samples import StateSamples
-from dwcp_runtime.wire.switch import AdminOrder
+from dwcp_runtime.server.waiting import monotonic_ms, wait_at_most
+from dwcp_runtime.tls.certificates import TlsFiles
 
 if TYPE_CHECKING:
     from dwcp_replica.node.member_spans import MemberSpans

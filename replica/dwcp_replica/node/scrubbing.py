@@ -28,7 +28,7 @@ from dwcp_replica.node.damage import report_damage, report_repair, report_repair
 from dwcp_replica.node.documents.document_thread import DocumentThread
 from dwcp_replica.node.engine.log_compactor import LogCompactor
 from dwcp_replica.node.engine.runner import Engine
-from dwcp_runtime.waiting import wait_at_most
+from dwcp_runtime.server.waiting import wait_at_most
 
 STEP_PAUSE_S: Final = 0.025
 """The pause between two steps of a check. It leaves the disk and the processor to the votes."""

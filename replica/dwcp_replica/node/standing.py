@@ -13,8 +13,9 @@ from __future__ import annotations
 
 import asyncio
 
-from dwcp.wire.records import EpochRecord, scope_of
-from dwcp.wire.signing import Signer
+from dwcp_protocol.cluster.rekey import KeyRequest, NextKey, sign_next_key
+from dwcp_protocol.messages.records import EpochRecord, scope_of
+from dwcp_protocol.messages.signing import Signer
 from dwcp_replica.consensus.effects import (
     EpochEntered,
     EpochSealed,
@@ -22,7 +23,6 @@ from dwcp_replica.consensus.effects import (
 from dwcp_replica.durable.datadir import DataDirectory
 from dwcp_replica.node.orders import Refusal, key_refusal
 from dwcp_replica.node.startup import Recovered
-from dwcp_runtime.wire.rekey import KeyRequest, NextKey, sign_next_key
 
 
 class Standing:

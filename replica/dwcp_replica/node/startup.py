@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from random import SystemRandom
 from typing import Final
 
-from dwcp.identity import Ed25519Verifier
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.signing import ZERO_HASH
+from dwcp_protocol.cluster.log import Entry
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.signing import ZERO_HASH
 from dwcp_replica.consensus.effects import EntryRecord, Record
 from dwcp_replica.consensus.epochs.keyring import Keys
 from dwcp_replica.consensus.replica import Replica
@@ -28,8 +28,8 @@ from dwcp_replica.node.engine.disk_writer import Journal
 from dwcp_replica.node.results_file import ResultsFile
 from dwcp_replica.store.checkpoint_store import CheckpointStore
 from dwcp_replica.store.store import ForeignStateError, Store
+from dwcp_runtime.identity import Ed25519Verifier
 from dwcp_runtime.progress import OnProgress, ignore_progress
-from dwcp_runtime.wire.log import Entry
 
 _RANDOM: Final = SystemRandom()
 

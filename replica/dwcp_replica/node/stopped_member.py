@@ -17,9 +17,7 @@ from typing import Final
 
 import msgspec
 
-from dwcp.directory import GENESIS_FILE
-from dwcp.identity import Ed25519Signer
-from dwcp.wire.signing import Signer
+from dwcp_protocol.messages.signing import Signer
 from dwcp_replica.durable.datadir import check_cluster_version
 from dwcp_replica.durable.faults import ForeignDirectory
 from dwcp_replica.durable.files import NO_SPACE
@@ -28,8 +26,10 @@ from dwcp_replica.durable.rekey import KEY, MEMBER, NEXT
 from dwcp_replica.durable.salvage import log_pieces, state_pieces, within_one_bit
 from dwcp_replica.durable.state_files import has_saved_header, restore_header
 from dwcp_replica.node.results_file import ResultsFile
-from dwcp_runtime.files import pieces_of
-from dwcp_runtime.large_files import NoRoomError, copy_gradually, scratch_directory
+from dwcp_runtime.files.atomic import pieces_of
+from dwcp_runtime.files.client_directory import GENESIS_FILE
+from dwcp_runtime.files.large_files import NoRoomError, copy_gradually, scratch_directory
+from dwcp_runtime.identity import Ed25519Signer
 
 DOCUMENT_FILES: Final = ("documents.db", "documents.db-wal")
 SMALL_STATE_BYTES_MAX: Final = 64 * 1024**2

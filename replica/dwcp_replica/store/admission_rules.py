@@ -21,10 +21,10 @@ from typing import Final
 
 import msgspec
 
-from dwcp.wire.codes import Code
-from dwcp.wire.envelope import Envelope, EnvelopeBody, decode_body
-from dwcp.wire.operations import Failure, LeaseKeepAliveRequest
-from dwcp.wire.reasons import Reason
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.envelope import Envelope, EnvelopeBody, decode_body
+from dwcp_protocol.messages.operations import Failure, LeaseKeepAliveRequest
+from dwcp_protocol.messages.reasons import Reason
 from dwcp_replica.consensus.log.request_pool import PENDING_MAX, PENDING_PER_CLIENT_MAX
 from dwcp_replica.store.refusals import Refusal, RefusalReason
 from dwcp_replica.store.store import Outcome, Store

@@ -16,9 +16,9 @@ from __future__ import annotations
 from importlib.metadata import version
 from typing import Final
 
-from dwcp.wire.claims import BASIS_BYTES, has_claims
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.signing import digest
+from dwcp_protocol.messages.claims import BASIS_BYTES, has_claims
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.signing import digest
 
 _RUNNING_RELEASE: Final = version("dwcp")
 """Read at import, because the files may be updated while a member waits for its genesis."""

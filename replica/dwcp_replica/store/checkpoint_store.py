@@ -17,12 +17,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from dwcp.wire.constants import PENDING_KEYS_STEP, REPLACED_PER_LOG_BYTE
+from dwcp_protocol.cluster.state import StateRange
+from dwcp_protocol.cluster.volume import checkpoint_bytes
+from dwcp_protocol.messages.constants import PENDING_KEYS_STEP, REPLACED_PER_LOG_BYTE
 from dwcp_replica.consensus.state_tree import RangeReader
 from dwcp_replica.store.records import Target, View
 from dwcp_replica.store.store import Store
-from dwcp_runtime.wire.state import StateRange
-from dwcp_runtime.wire.volume import checkpoint_bytes
 
 VIEWS_MAX: Final = 4
 """The number of newest views that are kept even if nobody fetches from them."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from dwcp_runtime.wire.log import Batch
+from dwcp_protocol.cluster.log import Batch
 
 
 @dataclass(slots=True)

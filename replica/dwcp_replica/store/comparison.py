@@ -32,16 +32,16 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from dwcp.wire.quorum import agreed_highest, faulty_max, quorum
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.status import Divergence
-from dwcp_replica.store.store import Store
-from dwcp_runtime.wire.state_samples import (
+from dwcp_protocol.cluster.state_samples import (
     SAMPLE_HASH_BYTES,
     SAMPLES_PER_MESSAGE,
     StateSample,
     StateSamples,
 )
+from dwcp_protocol.messages.quorum import agreed_highest, faulty_max, quorum
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.status import Divergence
+from dwcp_replica.store.store import Store
 
 POLL_MS: Final = 1000
 SAMPLE_EVERY_MS: Final = 2000

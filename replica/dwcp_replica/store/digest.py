@@ -34,13 +34,14 @@ from typing import Final, NoReturn, Protocol
 
 import msgspec
 
-from dwcp.wire.constants import (
+from dwcp_protocol.cluster.state import StateRange
+from dwcp_protocol.messages.constants import (
     MERGED_RANGE_PART,
     RANGE_SIZE_MAX,
     SIXTEENTHS,
     SPLIT_RANGE_SIXTEENTHS,
 )
-from dwcp.wire.signing import HASH_BYTES
+from dwcp_protocol.messages.signing import HASH_BYTES
 from dwcp_replica.consensus import state_ranges
 from dwcp_replica.consensus.state_ranges import (
     RangeTable,
@@ -50,7 +51,6 @@ from dwcp_replica.consensus.state_ranges import (
     record_hash,
     record_size,
 )
-from dwcp_runtime.wire.state import StateRange
 
 HASH_EVERY: Final = 8192
 """Changed records are hashed as soon as this many are waiting, so that a checkpoint has less to do.

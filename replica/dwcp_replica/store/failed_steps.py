@@ -28,11 +28,15 @@ from typing import Final
 import lmdb
 from msgspec import Struct, structs
 
-from dwcp.wire.constants import FAILED_REQUESTS_MAX, FAILED_TASK_PAUSE_MS, REPORTED_STEPS_MAX
-from dwcp.wire.operations import Failure
-from dwcp.wire.quorum import quorum
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.reports import FailureReport, FailureReported, Step
+from dwcp_protocol.messages.constants import (
+    FAILED_REQUESTS_MAX,
+    FAILED_TASK_PAUSE_MS,
+    REPORTED_STEPS_MAX,
+)
+from dwcp_protocol.messages.operations import Failure
+from dwcp_protocol.messages.quorum import quorum
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.reports import FailureReport, FailureReported, Step
 from dwcp_replica.store.layout import decoder, encode
 from dwcp_replica.store.records import WritableRecords
 from dwcp_replica.store.refusals import STALE_REPORT

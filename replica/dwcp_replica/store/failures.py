@@ -1,18 +1,18 @@
 """The results that the store returns when it refuses an operation.
 
 Each result has a gRPC code and a reason. It has no message text, because all members must return
-the same bytes, even if they run different releases. The message texts are in dwcp.wire.reasons.
+the same bytes, even if they run different releases. The message texts are in messages/reasons.py.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-from dwcp.limits import Limit
-from dwcp.wire.codes import Code
-from dwcp.wire.constants import MAX_KEY_BYTES
-from dwcp.wire.operations import Failure
-from dwcp.wire.reasons import Reason
+from dwcp_protocol.limits import Limit
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.constants import MAX_KEY_BYTES
+from dwcp_protocol.messages.operations import Failure
+from dwcp_protocol.messages.reasons import Reason
 
 KEY_NOT_PROVIDED: Final = Failure(Code.INVALID_ARGUMENT, Reason.KEY_NOT_PROVIDED)
 KEY_NOT_FOUND: Final = Failure(Code.INVALID_ARGUMENT, Reason.KEY_NOT_FOUND)

@@ -56,14 +56,14 @@ from typing import Any, Final, TypeVar
 import msgspec
 from msgspec import Struct
 
-from dwcp.wire.constants import (
+from dwcp_protocol.messages.constants import (
     LEASE_BYTES,
     MAX_KEY_BYTES,
     RECORD_OVERHEAD_BYTES,
     TOMBSTONE_BYTES,
     VERSION_OVERHEAD_BYTES,
 )
-from dwcp.wire.operations import KeyValue
+from dwcp_protocol.messages.operations import KeyValue
 
 KEY_HEAD: Final = b"\x10"
 LIVE: Final = b"\x11"

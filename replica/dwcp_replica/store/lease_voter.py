@@ -34,11 +34,11 @@ from typing import Final
 
 import msgspec
 
-from dwcp.wire.constants import AHEAD_MS, RENEWALS_PER_VOTE
-from dwcp.wire.envelope import Envelope, decode_body
-from dwcp.wire.operations import LeaseKeepAliveRequest
-from dwcp.wire.reports import LeaseVote, Renewal, Renewals
-from dwcp.wire.signing import Signer
+from dwcp_protocol.messages.constants import AHEAD_MS, RENEWALS_PER_VOTE
+from dwcp_protocol.messages.envelope import Envelope, decode_body
+from dwcp_protocol.messages.operations import LeaseKeepAliveRequest
+from dwcp_protocol.messages.reports import LeaseVote, Renewal, Renewals
+from dwcp_protocol.messages.signing import Signer
 from dwcp_replica.consensus.replica import Replica
 from dwcp_replica.store.kv.access import AccessTable
 from dwcp_replica.store.kv.keystore import KeyStore

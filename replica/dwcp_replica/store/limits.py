@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from dwcp.wire.constants import (
+from dwcp_protocol.messages.constants import (
     ENTRY_BUDGET,
     ENVELOPE_BUDGET,
     ENVELOPE_RESULTS_BYTES,

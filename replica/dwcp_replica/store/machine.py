@@ -34,12 +34,13 @@ from importlib import import_module
 from itertools import islice
 from typing import Final
 
-from dwcp import machine as public
-from dwcp.wire.codes import Code
-from dwcp.wire.constants import MACHINE_CHECKSUM_BYTES, REFUSAL_CHARACTERS_MAX
-from dwcp.wire.operations import CommandResult, Failure
-from dwcp.wire.reasons import Reason
-from dwcp.wire.records import MachineSetting
+from dwcp_protocol import machine as public
+from dwcp_protocol.cluster.backup import RESULTS_HASH_BYTES, ResultMark
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.constants import MACHINE_CHECKSUM_BYTES, REFUSAL_CHARACTERS_MAX
+from dwcp_protocol.messages.operations import CommandResult, Failure
+from dwcp_protocol.messages.reasons import Reason
+from dwcp_protocol.messages.records import MachineSetting
 from dwcp_replica.store import failures
 from dwcp_replica.store.failed_steps import MachineError
 from dwcp_replica.store.kv.keystore import KeyStore
@@ -47,7 +48,6 @@ from dwcp_replica.store.kv.quota import Quota
 from dwcp_replica.store.layout import after, decoder, encode
 from dwcp_replica.store.records import BulkRecords, WritableRecords, check_record
 from dwcp_replica.store.undo import UndoRecords
-from dwcp_runtime.wire.backup import RESULTS_HASH_BYTES, ResultMark
 
 _LATEST: Final = b"\x03"
 _DATA: Final = b"\x04"

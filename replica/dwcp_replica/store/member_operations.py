@@ -17,19 +17,24 @@ from typing import Any
 
 import msgspec
 
-from dwcp.wire.codes import Code
-from dwcp.wire.documents.frontiers import FrontierVote, FrontierVoteBatch
-from dwcp.wire.envelope import Envelope, EnvelopeBody, decode_body, envelope_signing_bytes
-from dwcp.wire.operations import Failure, MemberOperation, Operation, Result
-from dwcp.wire.reasons import Reason
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.reports import DiskReport, FailureReport, LeaseVote, NetworkReport
-from dwcp.wire.signing import Signer
+from dwcp_protocol.cluster.log import Batch
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.documents.frontiers import FrontierVote, FrontierVoteBatch
+from dwcp_protocol.messages.envelope import (
+    Envelope,
+    EnvelopeBody,
+    decode_body,
+    envelope_signing_bytes,
+)
+from dwcp_protocol.messages.operations import Failure, MemberOperation, Operation, Result
+from dwcp_protocol.messages.reasons import Reason
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.reports import DiskReport, FailureReport, LeaseVote, NetworkReport
+from dwcp_protocol.messages.signing import Signer
 from dwcp_replica.store.failed_steps import FailedSteps
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.modes import ModeTable
 from dwcp_replica.store.refusals import Refusal, RefusalReason, malformed
-from dwcp_runtime.wire.log import Batch
 
 
 def member_envelope(genesis: bytes, signer: Signer, operation: MemberOperation) -> Envelope:

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from dwcp.wire.constants import (
+from dwcp_protocol.messages.constants import (
     READ_BYTES_PER_UNIT,
     WRITTEN_BYTES_PER_UNIT,
 )

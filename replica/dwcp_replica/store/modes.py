@@ -2,7 +2,7 @@
 
 Times in this module are agreed time.
 
-Members send their network measurements through the log (dwcp.wire.reports). So every replica sees
+Members send their network measurements through the log (messages/reports.py). So every replica sees
 the same reports in the same order, and makes the same decision. Only the latest report of each
 current member is used. A report expires after REPORTS_LIVE measurement intervals.
 
@@ -23,18 +23,23 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from dwcp.wire.codes import Code
-from dwcp.wire.constants import (
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.constants import (
     BEHIND_MS,
     HAND_OVER_GAP_MS_MIN,
     HAND_OVER_GAP_TIMEOUTS,
     INHERITED_MS,
     REPORTS_LIVE,
 )
-from dwcp.wire.operations import Failure
-from dwcp.wire.reasons import Reason
-from dwcp.wire.records import EpochRecord, ModePolicy, protocol_of
-from dwcp.wire.reports import HandOverRequest, HandOverResponse, NetworkReport, NetworkReported
+from dwcp_protocol.messages.operations import Failure
+from dwcp_protocol.messages.reasons import Reason
+from dwcp_protocol.messages.records import EpochRecord, ModePolicy, protocol_of
+from dwcp_protocol.messages.reports import (
+    HandOverRequest,
+    HandOverResponse,
+    NetworkReport,
+    NetworkReported,
+)
 from dwcp_replica.consensus.epochs.protocol_choice import Preference
 from dwcp_replica.consensus.modes.decide import (
     Decision,

@@ -15,9 +15,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from dwcp.wire.envelope import Envelope
-from dwcp.wire.reports import NetworkReport
-from dwcp.wire.signing import Signer
+from dwcp_protocol.messages.envelope import Envelope
+from dwcp_protocol.messages.reports import NetworkReport
+from dwcp_protocol.messages.signing import Signer
 from dwcp_replica.consensus.modes.reach import Reach
 from dwcp_replica.store.member_operations import member_envelope
 from dwcp_replica.store.modes import ModeTable, report_of

@@ -24,7 +24,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Protocol
 
-from dwcp.wire.constants import KEY_BYTES_MAX, VALUE_BYTES_MAX
+from dwcp_protocol.messages.constants import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from dwcp_replica.consensus.state_tree import RangeReader
 from dwcp_replica.store.digest import RangeDigest
 

@@ -2,7 +2,7 @@
 
 A replica checks each envelope twice: when it arrives, and when its log entry is executed.
 
-failures.py has the errors for single operations, and dwcp.wire.reasons has the message texts.
+failures.py has the errors for single operations, and messages/reasons.py has the message texts.
 """
 
 from __future__ import annotations
@@ -12,16 +12,16 @@ from typing import Final
 
 from msgspec import Struct
 
-from dwcp.wire.codes import ANSWER_DROPPED, Code
-from dwcp.wire.envelope import EnvelopeBody
-from dwcp.wire.operations import (
+from dwcp_protocol.messages.codes import ANSWER_DROPPED, Code
+from dwcp_protocol.messages.envelope import EnvelopeBody
+from dwcp_protocol.messages.operations import (
     MEMBER_KINDS,
     CloseSession,
     EnvelopeFailure,
     Failure,
     OpenSession,
 )
-from dwcp.wire.reasons import Reason
+from dwcp_protocol.messages.reasons import Reason
 
 STALE_VOTE: Final = Failure(Code.FAILED_PRECONDITION, Reason.STALE_VOTE)
 STALE_REPORT: Final = Failure(Code.FAILED_PRECONDITION, Reason.STALE_REPORT)

@@ -72,8 +72,8 @@ from typing import Final
 import msgspec
 from msgspec import Struct, field, structs
 
-from dwcp.wire.codes import SESSION_EVICTED, Code
-from dwcp.wire.constants import (
+from dwcp_protocol.messages.codes import SESSION_EVICTED, Code
+from dwcp_protocol.messages.constants import (
     REPLICA_WINDOW,
     REPLIES_KEPT_PART,
     REPLIES_KEPT_SIXTEENTHS,
@@ -90,12 +90,12 @@ from dwcp.wire.constants import (
     SITE_CLIENTS_MAX,
     SIXTEENTHS,
 )
-from dwcp.wire.envelope import EnvelopeBody, decode_results
-from dwcp.wire.operations import CloseSession, Dropped, Failure, OpenSession, writes
-from dwcp.wire.reasons import Reason
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.sites import sites_of
-from dwcp.wire.status import LimitUse
+from dwcp_protocol.messages.envelope import EnvelopeBody, decode_results
+from dwcp_protocol.messages.operations import CloseSession, Dropped, Failure, OpenSession, writes
+from dwcp_protocol.messages.reasons import Reason
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.sites import sites_of
+from dwcp_protocol.messages.status import LimitUse
 from dwcp_replica.store.failures import TOO_MANY_SESSIONS
 from dwcp_replica.store.records import ReadableRecords
 from dwcp_replica.store.refusals import Refusal, RefusalReason

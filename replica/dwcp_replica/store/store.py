@@ -48,12 +48,15 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dwcp.limits import Limit
-from dwcp.machine import Moment
-from dwcp.wire.audit import Request
-from dwcp.wire.constants import WRITE_UNITS
-from dwcp.wire.envelope import Envelope, EnvelopeBody, decode_body
-from dwcp.wire.operations import (
+from dwcp_protocol.cluster.backup import ResultMark
+from dwcp_protocol.cluster.log import Batch, Entry
+from dwcp_protocol.cluster.switch import AdminSwitch, SitesSwitch
+from dwcp_protocol.limits import Limit
+from dwcp_protocol.machine import Moment
+from dwcp_protocol.messages.audit import Request
+from dwcp_protocol.messages.constants import WRITE_UNITS
+from dwcp_protocol.messages.envelope import Envelope, EnvelopeBody, decode_body
+from dwcp_protocol.messages.operations import (
     CloseSession,
     Command,
     CommandResult,
@@ -69,11 +72,11 @@ from dwcp.wire.operations import (
     reads_only,
     version_needed,
 )
-from dwcp.wire.query import Read
-from dwcp.wire.reasons import Reason
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.reports import HandOverRequest
-from dwcp.wire.status import LimitUse
+from dwcp_protocol.messages.query import Read
+from dwcp_protocol.messages.reasons import Reason
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.reports import HandOverRequest
+from dwcp_protocol.messages.status import LimitUse
 from dwcp_replica.store import failures
 from dwcp_replica.store.basis import Basis
 from dwcp_replica.store.clock import StoreClock
@@ -97,9 +100,6 @@ from dwcp_replica.store.sessions import (
     Verdict,
 )
 from dwcp_replica.store.trail import Trail
-from dwcp_runtime.wire.backup import ResultMark
-from dwcp_runtime.wire.log import Batch, Entry
-from dwcp_runtime.wire.switch import AdminSwitch, SitesSwitch
 
 ROOT: Final = b"\x00"
 REFUSED_REMEMBERED_MAX: Final = 1024

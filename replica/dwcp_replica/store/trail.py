@@ -24,8 +24,9 @@ from itertools import groupby
 from operator import attrgetter
 from typing import Any, Final, TypeVar
 
-from dwcp.wire import operations as wire
-from dwcp.wire.audit import (
+from dwcp_protocol.cluster.volume import trail_bytes
+from dwcp_protocol.messages import operations as wire
+from dwcp_protocol.messages.audit import (
     ATTEMPTS,
     CHANGES,
     EXPIRED,
@@ -36,18 +37,17 @@ from dwcp.wire.audit import (
     Request,
     TrailChange,
 )
-from dwcp.wire.codes import Code
-from dwcp.wire.constants import AUDITED_KEYS_MAX, TRAIL_ROW_UNITS
-from dwcp.wire.operations import reads_only
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.sites import sites_of
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.constants import AUDITED_KEYS_MAX, TRAIL_ROW_UNITS
+from dwcp_protocol.messages.operations import reads_only
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.sites import sites_of
 from dwcp_replica.store.kv.mvcc import PUT_DONE
 from dwcp_replica.store.kv.operations import OPERATIONS
 from dwcp_replica.store.kv.tables import Tables
 from dwcp_replica.store.layout import FROM_KEY, clamped
 from dwcp_replica.store.trail_backlog import Backlogs
 from dwcp_replica.store.trail_logs import Share
-from dwcp_runtime.wire.volume import trail_bytes
 
 _OWNER: Final = attrgetter("owner")
 

@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from dwcp.wire.audit import Log, TrailPosition
+from dwcp_protocol.messages.audit import Log, TrailPosition
 from dwcp_replica.store.records import ReadableRecords
 from dwcp_replica.store.trail_logs import read_block, read_logs
 from dwcp_replica.store.trail_pages import cursors_in

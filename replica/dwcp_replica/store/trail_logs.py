@@ -40,8 +40,8 @@ from typing import Final
 from msgspec import Raw, Struct
 from msgspec.structs import replace
 
-from dwcp.wire.audit import FORGOTTEN, Log, Request, TrailChange
-from dwcp.wire.constants import (
+from dwcp_protocol.messages.audit import FORGOTTEN, Log, Request, TrailChange
+from dwcp_protocol.messages.constants import (
     FORMER_LOGS_MAX,
     TRAIL_BLOCK_BYTES,
     TRAIL_BLOCKS_MIN,

@@ -18,7 +18,7 @@ from typing import NamedTuple
 from msgspec import Raw
 from msgspec.structs import replace
 
-from dwcp.wire.audit import (
+from dwcp_protocol.messages.audit import (
     FORGOTTEN,
     Cursor,
     Gap,
@@ -31,7 +31,7 @@ from dwcp.wire.audit import (
     TrailRequest,
     row_order,
 )
-from dwcp.wire.constants import (
+from dwcp_protocol.messages.constants import (
     SEEK_UNITS,
     TRAIL_BLOCK_BYTES,
     TRAIL_PAGE_BYTES,

@@ -15,20 +15,20 @@ import msgspec
 import pytest
 
 from dwcp import Client, ClientRights, SyncClient, errors
-from dwcp.directory import read_directory
-from dwcp.net.http import http_session
-from dwcp.net.member_client import MemberError
-from dwcp.net.tls import pinned
-from dwcp.wire.constants import VALID_MS
-from dwcp.wire.operations import AlarmRequest
-from dwcp.wire.reports import HandOverRequest
-from dwcp_operator.admin.directory import load_admin_key, load_chain
+from dwcp_maintenance.admin.directory import load_admin_key, load_chain
 from dwcp_operator.cluster.probe import Probe
 from dwcp_operator.resource.access import rotation_annotation
-from dwcp_runtime.wire.admin_orders import signed_order
-from dwcp_runtime.wire.backup import BackupEntries, parts_of
-from dwcp_runtime.wire.log import decode_batch
-from dwcp_runtime.wire.switch import AdminSwitch
+from dwcp_protocol.cluster.admin_orders import signed_order
+from dwcp_protocol.cluster.backup import BackupEntries, parts_of
+from dwcp_protocol.cluster.log import decode_batch
+from dwcp_protocol.cluster.switch import AdminSwitch
+from dwcp_protocol.messages.constants import VALID_MS
+from dwcp_protocol.messages.operations import AlarmRequest
+from dwcp_protocol.messages.reports import HandOverRequest
+from dwcp_runtime.files.client_directory import read_directory
+from dwcp_runtime.net.http import http_session
+from dwcp_runtime.net.member_client import MemberError
+from dwcp_runtime.tls.trust import pinned
 from support.cli.local import Local, local_cluster
 from support.client_specs import AT_THE_LIMITS, default_and_web, with_all_rights
 from support.faults import accusations_in, faults_in

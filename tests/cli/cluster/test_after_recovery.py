@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from dwcp_operator.admin.directory import load_genesis
-from dwcp_operator.backups.catalog import Catalog
-from dwcp_operator.backups.storage import DirectoryStorage
+from dwcp_maintenance.admin.directory import load_genesis
+from dwcp_maintenance.backups.catalog import Catalog
+from dwcp_maintenance.backups.storage import DirectoryStorage
 from support.backups.pods import running
 from support.cli.local import Local
 

@@ -12,7 +12,7 @@ import pytest
 import yaml
 
 from dwcp import Refused, SyncClient
-from dwcp.wire.codes import Code
+from dwcp_protocol.messages.codes import Code
 from support.audit import audit, audited
 from support.cli.local import local_cluster
 from support.gateway.json_api import b64

@@ -12,11 +12,11 @@ import pytest
 from click.testing import CliRunner
 
 from dwcp import SyncClient
-from dwcp.driver import driver_of
-from dwcp.wire.audit import ArchivePrepared, ArchivePrepareRequest
+from dwcp.driver.driver import driver_of
 from dwcp_cli.data.keys import with_client
 from dwcp_cli.group import dwcp
-from dwcp_operator.audit.location import ID_FILE
+from dwcp_maintenance.audit.location import ID_FILE
+from dwcp_protocol.messages.audit import ArchivePrepared, ArchivePrepareRequest
 from support.audit import audit, audited
 from support.backups.history import run as backup
 from support.cli.local import MANIFEST, Local, local_cluster

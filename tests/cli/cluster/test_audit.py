@@ -12,19 +12,19 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from dwcp.wire.audit import ArchiveCommitted, Part, part_hash
-from dwcp.wire.operations import (
+from dwcp_cli import DWCP
+from dwcp_maintenance.audit.filter import Filter
+from dwcp_maintenance.audit.location import Location, receipt_name
+from dwcp_protocol.messages.audit import ArchiveCommitted, Part, part_hash
+from dwcp_protocol.messages.operations import (
     DeleteRangeRequest,
     LeaseGrantRequest,
     LeaseRevokeRequest,
     PutRequest,
 )
-from dwcp.wire.records import Settings
-from dwcp.wire.rights import NO_RIGHTS, ClientRights
-from dwcp.wire.sites import Approval, SiteMember, Sites
-from dwcp_cli import DWCP
-from dwcp_operator.audit.filter import Filter
-from dwcp_operator.audit.location import Location, receipt_name
+from dwcp_protocol.messages.records import Settings
+from dwcp_protocol.messages.rights import NO_RIGHTS, ClientRights
+from dwcp_protocol.messages.sites import Approval, SiteMember, Sites
 from support.audit import ArchivingLedger, audit, audited
 from support.replica.site_keys import NAMES, list_of, policy_of
 

@@ -20,14 +20,14 @@ from click.testing import CliRunner
 from msgspec.structs import asdict
 
 from dwcp import Client, ClientRights, SyncClient, errors
-from dwcp.wire.constants import MAX_KEY_BYTES
-from dwcp.wire.documents.strategies import DocumentSettings
 from dwcp_cli import group
 from dwcp_console.actions import Action
-from dwcp_operator.admin.directory import load_genesis
-from dwcp_operator.backups.encryption import write_key
-from dwcp_operator.backups.local_restore import claim
+from dwcp_maintenance.admin.directory import load_genesis
+from dwcp_maintenance.backups.encryption import write_key
 from dwcp_operator.local.actions import LocalActions
+from dwcp_operator.local.prepare_restore import claim
+from dwcp_protocol.messages.constants import MAX_KEY_BYTES
+from dwcp_protocol.messages.documents.strategies import DocumentSettings
 from support.cli.local import Local, local_cluster
 from support.replica.ports import free_port
 

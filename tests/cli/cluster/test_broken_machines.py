@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from dwcp import DWCPError, SyncClient
-from dwcp_operator.admin.directory import load_genesis
+from dwcp_maintenance.admin.directory import load_genesis
 from dwcp_replica.node.watchdog import STUCK_S
 from support.cli.local import Local, local_cluster
 from support.store import unsteady

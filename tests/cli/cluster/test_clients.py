@@ -13,9 +13,9 @@ import pytest
 from click.testing import CliRunner
 
 from dwcp import Client, errors
-from dwcp.wire.epoch_chain import read_records
 from dwcp_cli.common.exit_codes import EXIT_NO_ANSWER
 from dwcp_cli.group import dwcp
+from dwcp_protocol.messages.epoch_chain import read_records
 from support.cli.local import MANIFEST, Local
 from support.replica.ports import free_port
 

@@ -10,9 +10,9 @@ import psutil
 import pytest
 
 from dwcp import SyncClient
-from dwcp.identity import Ed25519Signer
 from dwcp_operator.local.control import newest_record
 from dwcp_operator.local.layout import Layout
+from dwcp_runtime.identity import Ed25519Signer
 from dwcp_torture.last_act import copy_volumes, restore_volumes
 from support.cli.local import Local, local_cluster
 from support.cli.sites import local_sites

@@ -13,11 +13,11 @@ import psutil
 import pytest
 from click.testing import CliRunner, Result
 
-from dwcp.wire.constants import STATE_FORMAT
 from dwcp_cli.cluster.lifecycle import DEFAULT_MANIFEST, down, up
 from dwcp_cli.cluster.status import status
 from dwcp_operator.local.prepare import prepare
 from dwcp_operator.resource.manifest import load_manifest
+from dwcp_protocol.messages.constants import STATE_FORMAT
 
 HEAD = "apiVersion: dwcp.dev/v1alpha1\nkind: DWCPCluster\nmetadata:\n  name: demo\n"
 STATUS = {

@@ -17,13 +17,13 @@ import psutil
 import pytest
 
 from dwcp import Client
-from dwcp.net.http import http_session
-from dwcp.net.tls import pinned
-from dwcp.wire.records import ClientIdentity, scope_of
-from dwcp.wire.rights import ALL_RIGHTS
-from dwcp_operator.admin.directory import load_admin_key, load_genesis
+from dwcp_maintenance.admin.directory import load_admin_key, load_genesis
 from dwcp_operator.cluster.probe import Probe, post_to_all
-from dwcp_runtime.wire.switch import AdminOrder
+from dwcp_protocol.cluster.switch import AdminOrder
+from dwcp_protocol.messages.records import ClientIdentity, scope_of
+from dwcp_protocol.messages.rights import ALL_RIGHTS
+from dwcp_runtime.net.http import http_session
+from dwcp_runtime.tls.trust import pinned
 from dwcp_sim.clients.admin import NEVER_MS
 from support.cli.local import MANIFEST, Local
 from support.cli.steady import REST_S

@@ -73,7 +73,7 @@ def test_a_cluster_on_macos_serves_a_client_on_windows_and_restarts(tmp_path: Pa
 def test_the_clients_own_tests_pass(platform: str, tmp_path: Path) -> None:
     alone = ("--noconftest", "--disable-plugin-autoload", "-c", "tests/client/standalone.ini")
     files = ("-p", "no:cacheprovider", f"--basetemp={tmp_path}/tests")
-    python(platform, "-m", "pytest", *alone, *files, "tests/client/test_system.py")
+    python(platform, "-m", "pytest", *alone, *files, "tests/runtime/test_system.py")
 
 
 @pytest.mark.thorough
@@ -88,7 +88,7 @@ def test_macos_uses_fsync_only_if_there_is_no_full_sync(error: str, outcome: str
 
 
 def test_macos_gets_as_many_files_as_it_allows() -> None:
-    code = "from dwcp import system; print(system.raise_file_limit(65_536))"
+    code = "from dwcp_runtime import system; print(system.raise_file_limit(65_536))"
     assert int(python("darwin", "-c", code)) > 256
 
 

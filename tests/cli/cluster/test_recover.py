@@ -18,11 +18,10 @@ from urllib.request import urlopen
 import msgspec
 import pytest
 
-from dwcp.wire.constants import CLUSTER_VERSION
-from dwcp_operator.admin.directory import load_genesis
-from dwcp_operator.backups.encryption import write_key
-from dwcp_operator.backups.replay import Verified
-from dwcp_operator.backups.storage import Bucket
+from dwcp_maintenance.admin.directory import load_genesis
+from dwcp_maintenance.backups.encryption import write_key
+from dwcp_maintenance.backups.replay import Verified
+from dwcp_maintenance.backups.storage import Bucket
 from dwcp_operator.local import recovery, switch
 from dwcp_operator.local.control import newest_record, read_only_platform
 from dwcp_operator.local.errors import LocalError, RefusedChangeError
@@ -30,8 +29,9 @@ from dwcp_operator.local.layout import Layout, open_layout, read_cluster, read_s
 from dwcp_operator.local.prepare import prepare
 from dwcp_operator.local.processes import find_members, find_supervisor, member_command
 from dwcp_operator.secret_store import new_key
+from dwcp_protocol.cluster.verified_history import HISTORY_FILE, VerifiedHistory
+from dwcp_protocol.messages.constants import CLUSTER_VERSION
 from dwcp_replica.node.restore_backup import DONE
-from dwcp_runtime.wire.verified_history import HISTORY_FILE, VerifiedHistory
 from support.cli.local import MANIFEST, Local, local_cluster
 from support.peers.s3 import s3_server
 from support.replica.ports import free_port

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from dwcp_operator.admin.directory import load_genesis
+from dwcp_maintenance.admin.directory import load_genesis
 from dwcp_operator.local.errors import RefusedChangeError
 from dwcp_operator.local.layout import open_layout
 from dwcp_operator.local.restore import check_backup

@@ -14,8 +14,8 @@ import psutil
 import pytest
 
 from dwcp.client import Client
-from dwcp.directory import read_directory, verified_genesis
-from dwcp.wire.constants import CLUSTER_VERSION
+from dwcp_protocol.messages.constants import CLUSTER_VERSION
+from dwcp_runtime.files.client_directory import read_directory, verified_genesis
 from support.cli.local import Local
 from support.cli.sites import (
     NAMES,

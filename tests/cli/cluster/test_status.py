@@ -17,8 +17,6 @@ import psutil
 import pytest
 
 from dwcp import Client
-from dwcp.net.http import open_session
-from dwcp.wire.operations import AlarmRequest
 from dwcp_operator.cluster import observer
 from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.request_check import RequestCheck
@@ -26,6 +24,8 @@ from dwcp_operator.diagnostics.status import status_reader
 from dwcp_operator.local.control import read_only_platform
 from dwcp_operator.local.layout import Layout, read_supervisor
 from dwcp_operator.plan.observation import RequestResult
+from dwcp_protocol.messages.operations import AlarmRequest
+from dwcp_runtime.net.http import open_session
 from support.cli.local import Local
 from support.speed import record_speed
 

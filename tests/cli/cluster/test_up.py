@@ -22,7 +22,6 @@ import pytest
 import yaml
 from click.testing import CliRunner
 
-from dwcp.wire.records import SignedGenesis
 from dwcp_cli.cluster.lifecycle import _print_event
 from dwcp_cli.common.output import RESULT
 from dwcp_operator.cluster.changes import ReplaceMembers
@@ -34,6 +33,7 @@ from dwcp_operator.local.ports import is_free
 from dwcp_operator.local.prepare import prepare
 from dwcp_operator.local.supervisor import Supervisor
 from dwcp_operator.resource.cluster import ClusterStatus
+from dwcp_protocol.messages.records import SignedGenesis
 from support.cli.local import MANIFEST, QUICKSTART, Local, left_running
 from support.replica.ports import free_port
 from support.speed import record_speed

@@ -12,19 +12,19 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
-from dwcp.directory import EPOCHS_FILE
-from dwcp.trust_sources import load_history
-from dwcp.wire.documents.names import DocumentCreateRequest
-from dwcp.wire.operations import Command, DeleteRangeRequest, PutRequest
-from dwcp.wire.records import MachineSetting, Origin, Settings, SignedGenesis
+from dwcp.proofs.trust_sources import load_history
 from dwcp_cli.group import dwcp
-from dwcp_operator.backups.errors import RefutedBackupError, UnprovenBackupError
-from dwcp_operator.backups.sources import Sources
+from dwcp_maintenance.backups.errors import RefutedBackupError, UnprovenBackupError
+from dwcp_maintenance.backups.sources import Sources
+from dwcp_protocol.cluster.backup import BackupPart, BackupWitnesses
+from dwcp_protocol.messages.documents.names import DocumentCreateRequest
+from dwcp_protocol.messages.operations import Command, DeleteRangeRequest, PutRequest
+from dwcp_protocol.messages.records import MachineSetting, Origin, Settings, SignedGenesis
 from dwcp_replica.durable.datadir import DataDirectory
 from dwcp_replica.node.config import NodeConfig
 from dwcp_replica.node.restore_backup import RestoreError, restore
+from dwcp_runtime.files.client_directory import EPOCHS_FILE
 from dwcp_runtime.progress import ignore_progress
-from dwcp_runtime.wire.backup import BackupPart, BackupWitnesses
 from support.backups.ledger import Ledger, save
 
 READERS = ["verify", "export --to out", "restore --to out"]

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from dwcp.wire.constants import MAX_KEY_BYTES
-from dwcp.wire.operations import PutRequest
 from dwcp_cli.data import export_reader
 from dwcp_cli.data.export_reader import BadExportError, ExportReader
+from dwcp_protocol.messages.constants import MAX_KEY_BYTES
+from dwcp_protocol.messages.operations import PutRequest
 from dwcp_runtime.progress import Progress, ignore_progress
 
 ENTRY = {"key": "YQ==", "value": "MQ=="}

@@ -17,8 +17,8 @@ import pytest
 from click.testing import CliRunner
 
 from dwcp import Put, SyncClient, errors
-from dwcp.wire.constants import MAX_ENVELOPE_BYTES, MAX_KEY_BYTES
 from dwcp_cli.group import dwcp
+from dwcp_protocol.messages.constants import MAX_ENVELOPE_BYTES, MAX_KEY_BYTES
 from support.cli.local import MANIFEST, Local
 
 pytestmark = pytest.mark.timeout(300)

@@ -8,9 +8,15 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from dwcp.wire.operations import Compare, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
 from dwcp_cli.data.txn_syntax import parse
 from dwcp_cli.group import dwcp
+from dwcp_protocol.messages.operations import (
+    Compare,
+    DeleteRangeRequest,
+    PutRequest,
+    RangeRequest,
+    TxnRequest,
+)
 from support.cli.local import Local
 
 EVERYTHING = r"""value("a b") = "x\n\xff\u00e9"

@@ -16,14 +16,14 @@ import pytest
 from click.testing import CliRunner
 
 from dwcp import Delete, Put, SyncClient, errors
-from dwcp.wire.constants import MAX_ENVELOPE_BYTES
-from dwcp.wire.operations import AlarmRequest, KeyChange
 from dwcp_cli.data.keys import with_client
 from dwcp_cli.group import dwcp
-from dwcp_operator.undo.apply import Undo
-from dwcp_operator.undo.errors import UndoError
-from dwcp_operator.undo.plan import State, open_plan
-from dwcp_operator.undo.sources import Revisions, find_target
+from dwcp_maintenance.undo.apply import Undo
+from dwcp_maintenance.undo.errors import UndoError
+from dwcp_maintenance.undo.plan import State, open_plan
+from dwcp_maintenance.undo.sources import Revisions, find_target
+from dwcp_protocol.messages.constants import MAX_ENVELOPE_BYTES
+from dwcp_protocol.messages.operations import AlarmRequest, KeyChange
 from dwcp_runtime.progress import Progress
 from support.cli.local import MANIFEST, Local
 from support.cli.sites import NAMES, local_sites

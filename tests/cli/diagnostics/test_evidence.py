@@ -10,18 +10,19 @@ import msgspec
 import pytest
 from click.testing import CliRunner, Result
 
-from dwcp.identity import Ed25519Signer
-from dwcp.trust_sources import verified_chain
-from dwcp.wire import epoch_chain
-from dwcp.wire.chain import EntryHeader, VoteSig
-from dwcp.wire.constants import CLUSTER_VERSION
-from dwcp.wire.epoch_chain import (
+from dwcp.proofs.trust_sources import verified_chain
+from dwcp_cli.diagnostics.evidence import evidence
+from dwcp_protocol.cluster.log import Equivocation, Evidence
+from dwcp_protocol.messages import epoch_chain
+from dwcp_protocol.messages.chain import EntryHeader, VoteSig
+from dwcp_protocol.messages.constants import CLUSTER_VERSION
+from dwcp_protocol.messages.epoch_chain import (
     CertifiedRecord,
     anchor_file,
     records_file,
     slot_signing_bytes,
 )
-from dwcp.wire.records import (
+from dwcp_protocol.messages.records import (
     EpochRecord,
     Member,
     Settings,
@@ -29,9 +30,8 @@ from dwcp.wire.records import (
     scope_of,
     start_hash,
 )
-from dwcp.wire.signing import digest
-from dwcp_cli.diagnostics.evidence import evidence
-from dwcp_runtime.wire.log import Equivocation, Evidence
+from dwcp_protocol.messages.signing import digest
+from dwcp_runtime.identity import Ed25519Signer
 from support.cli.local import Local
 from support.forgeries import accusation
 

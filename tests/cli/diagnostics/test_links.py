@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp.wire.status import ModesView, NetworkView, PeerView, StatusView
 from dwcp_cli.diagnostics.links import _cell, describe_modes
+from dwcp_protocol.messages.status import ModesView, NetworkView, PeerView, StatusView
 from support.cli.local import Local
 
 pytestmark = pytest.mark.timeout(300)

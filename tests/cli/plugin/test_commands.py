@@ -20,8 +20,8 @@ from dwcp.client import Client
 from dwcp_cli.examples import walk
 from dwcp_cli.plugin.group import COMMANDS, EXAMPLES, plugin
 from dwcp_cli.plugin.logs import LINE_BYTES_MAX
-from dwcp_operator.audit.archiver import Archiver
-from dwcp_operator.audit.location import Location
+from dwcp_maintenance.audit.archiver import Archiver
+from dwcp_maintenance.audit.location import Location
 from dwcp_operator.kube.objects.secrets import CLIENT_KEY, GENESIS, encoded
 from dwcp_operator.resource import cluster as resource
 from support.backups.history import History

@@ -18,9 +18,9 @@ from websockets.exceptions import ConnectionClosed
 from websockets.http11 import Request, Response
 from websockets.sync.server import ServerConnection, unix_serve
 
-from dwcp.net import dial
 from dwcp_cli.plugin.cluster import KubeCluster
 from dwcp_operator.kube.certificate_authority import authority
+from dwcp_runtime.net import dial
 from support.kube.subjects import subject
 
 pytestmark = pytest.mark.slow

@@ -20,8 +20,8 @@ import msgspec
 import pytest
 
 from dwcp import Client
-from dwcp.net.tls import client_context
-from dwcp.wire.status import StatusView
+from dwcp_protocol.messages.status import StatusView
+from dwcp_runtime.tls.trust import client_context
 from support.cli.continents import ONE_WAY_MS, sites_on
 from support.cli.internet import Host, Internet, internet
 from support.cli.sites import NAMES, agree, local_sites, policy_of

@@ -9,15 +9,15 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from dwcp._client_key import ClientKey
 from dwcp._session import epoch_follower
 from dwcp._session.epoch_follower import EpochFollower
-from dwcp.identity import Ed25519Signer, Ed25519Verifier
-from dwcp.limits import Backoff
-from dwcp.net.ask import as_answered
-from dwcp.wire.envelope import Reply
-from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain
-from dwcp.wire.records import Member
+from dwcp.driver.client_key import ClientKey
+from dwcp_protocol.limits import Backoff
+from dwcp_protocol.messages.envelope import Reply
+from dwcp_protocol.messages.epoch_chain import CertifiedRecord, RecordChain
+from dwcp_protocol.messages.records import Member
+from dwcp_runtime.identity import Ed25519Signer, Ed25519Verifier
+from dwcp_runtime.net.ask import as_answered
 from support.client.members import Members
 from support.client.watching import Watching
 from support.crdt.sites import with_sites

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from dwcp._session.operation_queue import Limits
-from dwcp.wire.operations import PageRequest, PutResponse, RangeRequest, RangeResponse
-from dwcp.wire.query import Query, Read
+from dwcp_protocol.messages.operations import PageRequest, PutResponse, RangeRequest, RangeResponse
+from dwcp_protocol.messages.query import Query, Read
 from support.client.asking import Asking
 from support.client.members import Members, results, signer
 from support.client.sessions import PUT, answer, opened

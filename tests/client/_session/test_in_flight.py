@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp.limits import transfer_ms
-from dwcp.wire.envelope import Envelope, ReleaseReply, ReplyHash
-from dwcp.wire.operations import PutRequest, PutResponse
+from dwcp_protocol.limits import transfer_ms
+from dwcp_protocol.messages.envelope import Envelope, ReleaseReply, ReplyHash
+from dwcp_protocol.messages.operations import PutRequest, PutResponse
 from support.client.sessions import PUT, answer, opened
 from support.client.world import World
 

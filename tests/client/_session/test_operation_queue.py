@@ -6,8 +6,8 @@ import pytest
 
 from dwcp import errors
 from dwcp._session.operation_queue import GROUP_BYTES_MAX, Limits, OperationQueue, group_of
-from dwcp.wire.codes import Code
-from dwcp.wire.operations import (
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.operations import (
     CloseSession,
     LeaseKeepAliveRequest,
     OpenSession,

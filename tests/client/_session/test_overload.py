@@ -16,8 +16,13 @@ from msgspec.structs import replace
 from dwcp import errors
 from dwcp._session.operation_queue import Group, Limits, OperationQueue, group_of
 from dwcp._session.outcomes import TicketOutcome
-from dwcp.limits import Owner
-from dwcp.wire.operations import LeaseKeepAliveRequest, PutRequest, RangeRequest, StatusRequest
+from dwcp_protocol.limits import Owner
+from dwcp_protocol.messages.operations import (
+    LeaseKeepAliveRequest,
+    PutRequest,
+    RangeRequest,
+    StatusRequest,
+)
 
 STEP_MS = 20
 CAPACITY_PER_S = 1000 // STEP_MS

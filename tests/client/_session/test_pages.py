@@ -12,11 +12,11 @@ from msgspec.structs import replace
 from dwcp._session.operation_queue import Limits
 from dwcp._session.pages import PAGE_BYTES_MIN
 from dwcp._session.sources import AVOIDED_MS, SLOW_MS_MIN, Sources
-from dwcp.limits.channel import QUEUE_BYTES_MAX
-from dwcp.results import Answered
-from dwcp.wire.accounts import AccountsGetRequest
-from dwcp.wire.constants import MAX_PAGE_BYTES
-from dwcp.wire.operations import (
+from dwcp.kv.results import Answered
+from dwcp_protocol.limits.channel import QUEUE_BYTES_MAX
+from dwcp_protocol.messages.accounts import AccountsGetRequest
+from dwcp_protocol.messages.constants import MAX_PAGE_BYTES
+from dwcp_protocol.messages.operations import (
     KeyValue,
     PageRequest,
     PageResponse,
@@ -25,7 +25,7 @@ from dwcp.wire.operations import (
     Result,
     TxnRequest,
 )
-from dwcp.wire.query import Query, Read, decode_query_body
+from dwcp_protocol.messages.query import Query, Read, decode_query_body
 from dwcp_replica.store.failures import FUTURE_REVISION
 from support.client.asking import Asking
 from support.client.members import results

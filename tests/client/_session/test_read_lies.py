@@ -6,11 +6,11 @@ import pytest
 
 from dwcp._session.read_lies import KEPT_BYTES_MAX, Doubt
 from dwcp._session.reply_checker import results_of
-from dwcp.results import Answered
-from dwcp.wire.codes import Code
-from dwcp.wire.forged_answer import proven_forger
-from dwcp.wire.operations import Failure, KeyValue, RangeRequest, RangeResponse
-from dwcp.wire.query import Query
+from dwcp.kv.results import Answered
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.forged_answer import proven_forger
+from dwcp_protocol.messages.operations import Failure, KeyValue, RangeRequest, RangeResponse
+from dwcp_protocol.messages.query import Query
 from support.client.asking import Asking
 from support.client.members import results
 

@@ -13,12 +13,12 @@ from dwcp._session.operation_queue import Limits
 from dwcp._session.outcomes import Declined
 from dwcp._session.reads import COPIES_BYTES_MAX, ROUNDS_MAX, SEED_BYTES
 from dwcp._session.session import SessionCore
-from dwcp.results import Answered
-from dwcp.wire.accounts import AccountsGetRequest, AccountsResponse
-from dwcp.wire.codes import Code
-from dwcp.wire.envelope import results_hash
-from dwcp.wire.epoch_chain import CertifiedRecord
-from dwcp.wire.operations import (
+from dwcp.kv.results import Answered
+from dwcp_protocol.messages.accounts import AccountsGetRequest, AccountsResponse
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.envelope import results_hash
+from dwcp_protocol.messages.epoch_chain import CertifiedRecord
+from dwcp_protocol.messages.operations import (
     Compare,
     Failure,
     KeyValue,
@@ -29,8 +29,8 @@ from dwcp.wire.operations import (
     RangeResponse,
     TxnRequest,
 )
-from dwcp.wire.query import Query, decode_query_body, query_reply_signing_bytes
-from dwcp.wire.records import scope_of
+from dwcp_protocol.messages.query import Query, decode_query_body, query_reply_signing_bytes
+from dwcp_protocol.messages.records import scope_of
 from support.client.asking import Asking
 from support.client.members import results
 from support.factor import scaled

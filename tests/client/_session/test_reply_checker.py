@@ -18,10 +18,16 @@ from dwcp._session.reply_checker import (
     content_of,
     contradict,
 )
-from dwcp.wire.codes import ANSWER_DROPPED, Code
-from dwcp.wire.envelope import Envelope, Rejected, Reply, ReplyHash
-from dwcp.wire.operations import EnvelopeFailure, Failure, KeyValue, PutResponse, RangeResponse
-from dwcp.wire.signing import digest
+from dwcp_protocol.messages.codes import ANSWER_DROPPED, Code
+from dwcp_protocol.messages.envelope import Envelope, Rejected, Reply, ReplyHash
+from dwcp_protocol.messages.operations import (
+    EnvelopeFailure,
+    Failure,
+    KeyValue,
+    PutResponse,
+    RangeResponse,
+)
+from dwcp_protocol.messages.signing import digest
 from support.client.members import OK, Members, results
 from support.factor import scaled
 

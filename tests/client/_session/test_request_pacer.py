@@ -8,10 +8,10 @@ import pytest
 
 from dwcp._session.operation_queue import Limits
 from dwcp._session.request_pacer import FULL_ENVELOPE, READING_MS_MAX, RequestPacer
-from dwcp.identity import Ed25519Signer, Ed25519Verifier
-from dwcp.results import Answered
-from dwcp.wire.envelope import Envelope
-from dwcp.wire.operations import PutResponse
+from dwcp.kv.results import Answered
+from dwcp_protocol.messages.envelope import Envelope
+from dwcp_protocol.messages.operations import PutResponse
+from dwcp_runtime.identity import Ed25519Signer, Ed25519Verifier
 from support.client.sessions import answer, body_of, opened, put
 from support.client.world import World
 

@@ -11,10 +11,10 @@ import pytest
 
 from dwcp._session.operation_queue import GROUP_BYTES_MAX, Limits
 from dwcp._session.outcomes import Broken, Declined, Unknown
-from dwcp.results import Answered
-from dwcp.wire.codes import ANSWER_DROPPED, Code
-from dwcp.wire.envelope import Envelope
-from dwcp.wire.operations import (
+from dwcp.kv.results import Answered
+from dwcp_protocol.messages.codes import ANSWER_DROPPED, Code
+from dwcp_protocol.messages.envelope import Envelope
+from dwcp_protocol.messages.operations import (
     CloseSession,
     DeleteRangeRequest,
     DeleteRangeResponse,
@@ -28,7 +28,7 @@ from dwcp.wire.operations import (
     RangeResponse,
     SessionOpened,
 )
-from dwcp.wire.reasons import Reason, sentence
+from dwcp_protocol.messages.reasons import Reason, sentence
 from support.client.members import OK, results
 from support.client.sessions import PUT, answer, body_of, opened, opening, put
 from support.client.world import World

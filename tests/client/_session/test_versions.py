@@ -7,10 +7,10 @@ from msgspec.structs import replace
 
 from dwcp._session.outcomes import Declined
 from dwcp._session.session import SessionCore
-from dwcp.results import Answered
-from dwcp.wire.constants import CLUSTER_VERSION
-from dwcp.wire.operations import ADDED_IN, DefragmentRequest, Operation, StatusRequest
-from dwcp.wire.reasons import Reason
+from dwcp.kv.results import Answered
+from dwcp_protocol.messages.constants import CLUSTER_VERSION
+from dwcp_protocol.messages.operations import ADDED_IN, DefragmentRequest, Operation, StatusRequest
+from dwcp_protocol.messages.reasons import Reason
 from support.client.epochs import Epochs
 from support.client.sessions import PUT
 from support.client.world import World

@@ -16,12 +16,12 @@ from dwcp._watches import broadcast
 from dwcp._watches.broadcast import Interest, SubscriberIndex
 from dwcp._watches.watch_core import Delivery
 from dwcp.client import Client
-from dwcp.keys import prefix_end
-from dwcp.results import WatchResponse
-from dwcp.subscription import EVENTS_WAITING_MAX
-from dwcp.wire.codes import Code
-from dwcp.wire.operations import KeyValue, PutRequest
-from dwcp.wire.watch import Page, WatchEvent
+from dwcp.driver.subscription import EVENTS_WAITING_MAX
+from dwcp.kv.results import WatchResponse
+from dwcp_protocol.keys import prefix_end
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.operations import KeyValue, PutRequest
+from dwcp_protocol.messages.watch import Page, WatchEvent
 from support.client.inside import unread_responses, watches_of
 from support.client.loopback import Loopback
 from support.client.watching import Watching, shown, take

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from dwcp._watches.watch_core import Delivery
-from dwcp.wire.operations import KeyValue
-from dwcp.wire.watch import LAST, Pull, WatchEvent, hashed_events
+from dwcp_protocol.messages.operations import KeyValue
+from dwcp_protocol.messages.watch import LAST, Pull, WatchEvent, hashed_events
 from support.client.watching import Watching
 
 NEAREST = 0

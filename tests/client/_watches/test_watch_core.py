@@ -7,10 +7,10 @@ import itertools
 import msgspec
 
 from dwcp._watches.watch_core import EMPTY_PAGES_MAX, TOO_MANY_LIARS, Delivery, WatchEnded
-from dwcp.wire.codes import Code
-from dwcp.wire.envelope import Rejected, signed_refusal
-from dwcp.wire.operations import KeyValue
-from dwcp.wire.watch import LAST, WatchEvent
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.envelope import Rejected, signed_refusal
+from dwcp_protocol.messages.operations import KeyValue
+from dwcp_protocol.messages.watch import LAST, WatchEvent
 from support.client.watching import Watching
 
 replace = msgspec.structs.replace

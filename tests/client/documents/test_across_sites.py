@@ -9,13 +9,13 @@ import pytest
 
 from dwcp import errors
 from dwcp.client import Client
-from dwcp.crdt import Operation, OperationRefused
-from dwcp.documents.strategies import choose
-from dwcp.wire.documents.operations import SyncMessage
-from dwcp.wire.documents.strategies import Ranked, StrategyRule
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.sites import sites_of
+from dwcp_protocol.crdt import Operation, OperationRefused
+from dwcp_protocol.messages.documents.operations import SyncMessage
+from dwcp_protocol.messages.documents.strategies import Ranked, StrategyRule
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.sites import sites_of
 from dwcp_replica.limits import NodeLimits
+from dwcp_runtime.documents.strategies import choose
 from support.client.documents import Cluster, shows, typed
 from support.client.inside import offline_synchronizer, session_core_of
 from support.client.members import Members

@@ -12,16 +12,16 @@ import pytest
 
 from dwcp.client import Client
 from dwcp.documents.doc import Doc
-from dwcp.driver import driver_of
+from dwcp.driver.driver import driver_of
 from dwcp.errors import Refused
-from dwcp.wire.documents.gossip import sign_read_token
-from dwcp.wire.documents.strategies import (
+from dwcp_operator.cluster.document_settings import AgreedSettings
+from dwcp_protocol.messages.documents.gossip import sign_read_token
+from dwcp_protocol.messages.documents.strategies import (
     DocumentSettings,
     StrategiesResponse,
     StrategiesSetRequest,
     StrategyRule,
 )
-from dwcp_operator.cluster.document_settings import AgreedSettings
 from support.client.documents import Cluster, cluster
 from support.client.resolvers import install_largest
 from support.wait import until

@@ -14,11 +14,15 @@ import pytest
 
 from dwcp import errors
 from dwcp.client import Client
-from dwcp.crdt import Document, coverage
 from dwcp.documents._sync import synchronizer
-from dwcp.driver import driver_of
-from dwcp.wire.documents.frontiers import Frontier, FrontierGetRequest, FrontierResponse
-from dwcp.wire.documents.strategies import DocumentSettings
+from dwcp.driver.driver import driver_of
+from dwcp_protocol.crdt import Document, coverage
+from dwcp_protocol.messages.documents.frontiers import (
+    Frontier,
+    FrontierGetRequest,
+    FrontierResponse,
+)
+from dwcp_protocol.messages.documents.strategies import DocumentSettings
 from dwcp_replica.documents import compaction
 from dwcp_replica.limits import NodeLimits
 from support.client.documents import Cluster, cluster, shows, typed

@@ -12,15 +12,15 @@ import msgspec
 import pytest
 
 from dwcp import Client, DocumentDeleted
-from dwcp.directory import GENESIS_FILE
 from dwcp.documents._sync import synchronizer
-from dwcp.documents.errors import DocumentFileFull
-from dwcp.driver import driver_of
-from dwcp.trusted_history import TrustedHistory
-from dwcp.wire.documents.names import DocumentCreateRequest
-from dwcp_operator.backups.sources import Sources
+from dwcp.driver.driver import driver_of
+from dwcp_maintenance.backups.sources import Sources
+from dwcp_protocol.messages.documents.names import DocumentCreateRequest
+from dwcp_protocol.trusted_history import TrustedHistory
 from dwcp_replica.api import documents as documents_api
 from dwcp_replica.node.documents.member_documents import MemberDocuments
+from dwcp_runtime.documents.errors import DocumentFileFull
+from dwcp_runtime.files.client_directory import GENESIS_FILE
 from support.backups.history import rows
 from support.client.documents import cluster, shows, typed
 from support.client.inside import synchronizer_of

@@ -24,18 +24,18 @@ from msgspec.structs import replace
 
 from dwcp import Client
 from dwcp.client import chain_of
-from dwcp.directory import CLIENT_KEY_FILE, EPOCHS_FILE, GENESIS_FILE
 from dwcp.documents.doc import Doc
-from dwcp.identity import Ed25519Signer
-from dwcp.limits import Backoff
-from dwcp.trusted_history import TrustedHistory
-from dwcp.wire.documents.strategies import DocumentSettings, StrategyRule
-from dwcp.wire.epoch_chain import records_file
-from dwcp.wire.records import ModePolicy, Protocol
-from dwcp.wire.rights import ALL_RIGHTS, ClientRights
-from dwcp_operator.backups.sources import Sources
+from dwcp_maintenance.backups.sources import Sources
+from dwcp_protocol.limits import Backoff
+from dwcp_protocol.messages.documents.strategies import DocumentSettings, StrategyRule
+from dwcp_protocol.messages.epoch_chain import records_file
+from dwcp_protocol.messages.records import ModePolicy, Protocol
+from dwcp_protocol.messages.rights import ALL_RIGHTS, ClientRights
+from dwcp_protocol.trusted_history import TrustedHistory
 from dwcp_replica.limits import NodeLimits
-from dwcp_runtime.files import replace_file
+from dwcp_runtime.files.atomic import replace_file
+from dwcp_runtime.files.client_directory import CLIENT_KEY_FILE, EPOCHS_FILE, GENESIS_FILE
+from dwcp_runtime.identity import Ed25519Signer
 from support.backups.history import rows
 from support.client.cables import Cable, install_cables
 from support.client.documents import Cluster
@@ -372,7 +372,7 @@ async def test_restarts_change_nothing(
         f"seed {seed}, replay: DWCP_TEST_FACTOR={FACTOR} .venv/bin/pytest '{request.node.nodeid}'"
     )
     install_cables(monkeypatch)
-    monkeypatch.setattr("dwcp.net.connection.RECONNECT", Backoff(50, 300))
+    monkeypatch.setattr("dwcp.connections.connection.RECONNECT", Backoff(50, 300))
     history = History(tmp_path, seed)
     async with history.running:
         await history.run(SHORT_HISTORIES.get(seed, ALL_STEPS))

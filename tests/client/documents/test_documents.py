@@ -13,11 +13,11 @@ import pytest
 from dwcp import errors
 from dwcp.documents._sync import log_route
 from dwcp.documents._sync.edit_sender import LOGGED_DOCUMENTS_MAX, now_ms
-from dwcp.wire.documents.gossip import sign_read_token
-from dwcp.wire.documents.strategies import DocumentSettings
-from dwcp.wire.records import Protocol, scope_of
-from dwcp.wire.rights import NO_RIGHTS
-from dwcp_runtime.wire.switch import AdminOrder
+from dwcp_protocol.cluster.switch import AdminOrder
+from dwcp_protocol.messages.documents.gossip import sign_read_token
+from dwcp_protocol.messages.documents.strategies import DocumentSettings
+from dwcp_protocol.messages.records import Protocol, scope_of
+from dwcp_protocol.messages.rights import NO_RIGHTS
 from dwcp_sim.clients.admin import NEVER_MS
 from support.client.documents import cluster, shows, typed
 from support.client.inside import is_sending_to_log, synchronizer_of

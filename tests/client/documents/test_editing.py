@@ -12,9 +12,9 @@ import pytest
 import pytest_asyncio
 
 from dwcp import SyncClient, errors
-from dwcp.crdt.coverage import Coverage, author_of
-from dwcp.wire.documents.gossip import sign_read_token
-from dwcp.wire.documents.operations import STAMP_MAX
+from dwcp_protocol.crdt.coverage import Coverage, author_of
+from dwcp_protocol.messages.documents.gossip import sign_read_token
+from dwcp_protocol.messages.documents.operations import STAMP_MAX
 from support.client.documents import Cluster, cluster, shows, typed
 from support.wait import until
 

@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from dwcp.crdt.document_state import DocumentState
-from dwcp.driver import driver_of
-from dwcp.wire.documents.operations import Increment
-from dwcp.wire.operations import DocumentRequest, DocumentResponse
-from dwcp.wire.records import Protocol
+from dwcp.driver.driver import driver_of
+from dwcp_protocol.crdt.document_state import DocumentState
+from dwcp_protocol.messages.documents.operations import Increment
+from dwcp_protocol.messages.operations import DocumentRequest, DocumentResponse
+from dwcp_protocol.messages.records import Protocol
 from dwcp_replica.limits import NodeLimits
 from support.client.documents import cluster, shows, typed
 from support.wait import until

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from dwcp import errors
-from dwcp.wire.rights import ClientRights
+from dwcp_protocol.messages.rights import ClientRights
 from support.client.documents import cluster, typed
 from support.wait import until
 

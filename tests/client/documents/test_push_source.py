@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from dwcp.documents._sync.synchronizer import Synchronizer
-from dwcp.wire.documents.gossip import Push, ReplicaGossip
-from dwcp.wire.rights import ClientRights
+from dwcp_protocol.messages.documents.gossip import Push, ReplicaGossip
+from dwcp_protocol.messages.rights import ClientRights
 from support.client.documents import cluster, shows, typed
 from support.client.inside import synchronizer_of
 from support.wait import until

@@ -14,10 +14,10 @@ from dwcp import errors
 from dwcp.client import DOCUMENTS_FILE, chain_of
 from dwcp.documents._sync.client_file import ClientFile
 from dwcp.documents.doc import Doc
-from dwcp.identity import Ed25519Signer
-from dwcp.wire.documents.operations import decode_operation_header
-from dwcp.wire.documents.strategies import DocumentSettings, StrategyRule
-from dwcp.wire.rights import ClientRights
+from dwcp_protocol.messages.documents.operations import decode_operation_header
+from dwcp_protocol.messages.documents.strategies import DocumentSettings, StrategyRule
+from dwcp_protocol.messages.rights import ClientRights
+from dwcp_runtime.identity import Ed25519Signer
 from support.client.documents import Cluster, cluster, typed
 from support.wait import until
 

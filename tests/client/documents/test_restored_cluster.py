@@ -9,10 +9,10 @@ import msgspec
 import pytest
 
 from dwcp import Client
-from dwcp.crdt import Document
-from dwcp.directory import GENESIS_FILE
-from dwcp.trusted_history import TrustedHistory
-from dwcp_operator.backups.sources import Sources
+from dwcp_maintenance.backups.sources import Sources
+from dwcp_protocol.crdt import Document
+from dwcp_protocol.trusted_history import TrustedHistory
+from dwcp_runtime.files.client_directory import GENESIS_FILE
 from support.backups.history import rows
 from support.client.documents import Cluster, cluster, typed
 from support.replica.backups import from_backup

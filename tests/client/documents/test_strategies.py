@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from dwcp.crdt import (
+from dwcp_protocol.crdt import (
     Document,
     LastWriteWins,
     Manual,
@@ -15,13 +15,13 @@ from dwcp.crdt import (
     ThreeWayMerge,
     show,
 )
-from dwcp.crdt.authors import EpochAuthors
-from dwcp.crdt.conflicts import Candidate, Conflict, conflict_at
-from dwcp.crdt.history import Resolutions
-from dwcp.documents.strategies import choose
-from dwcp.wire.documents.strategies import Ranked, StrategyName, StrategyRule
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.signing import Signer
+from dwcp_protocol.crdt.authors import EpochAuthors
+from dwcp_protocol.crdt.conflicts import Candidate, Conflict, conflict_at
+from dwcp_protocol.crdt.history import Resolutions
+from dwcp_protocol.messages.documents.strategies import Ranked, StrategyName, StrategyRule
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.signing import Signer
+from dwcp_runtime.documents.strategies import choose
 from support.client.members import Members, signer
 from support.client.resolvers import install_largest
 from support.client_changes import with_client, without_client

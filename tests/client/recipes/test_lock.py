@@ -11,8 +11,8 @@ from contextlib import asynccontextmanager
 import pytest
 
 from dwcp import Client, Put, errors
-from dwcp.driver import driver_of
-from dwcp.lease import LostSignal
+from dwcp.api.lease import LostSignal
+from dwcp.driver.driver import driver_of
 from dwcp.recipes import lock_queue
 from support.client.loopback import Loopback
 from support.wait import until

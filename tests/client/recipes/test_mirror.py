@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from dwcp import Client, Delete, Put, errors
-from dwcp.wire.rights import ClientRights
+from dwcp_protocol.messages.rights import ClientRights
 from support.client.loopback import Loopback
 from support.wait import until
 

@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 
 from dwcp import Client, errors
-from dwcp.wire.envelope import Reply
+from dwcp_protocol.messages.envelope import Reply
 from support.client.loopback import Loopback, altered
 
 

@@ -9,9 +9,12 @@ import pytest
 from click.testing import CliRunner
 
 from dwcp import errors
-from dwcp.wire.accounts import AccountsSetRequest
-from dwcp.wire.codes import Code
-from dwcp.wire.operations import (
+from dwcp_cli.group import dwcp as command
+from dwcp_gateway.auth.accounts import Accounts, User
+from dwcp_gateway.limits import GatewayLimits
+from dwcp_protocol.messages.accounts import AccountsSetRequest
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.operations import (
     AlarmRequest,
     CompactionRequest,
     DeleteRangeRequest,
@@ -21,11 +24,8 @@ from dwcp.wire.operations import (
     RangeRequest,
     TxnRequest,
 )
-from dwcp.wire.query import may_be_old
-from dwcp.wire.rights import ALL_RIGHTS
-from dwcp_cli.group import dwcp as command
-from dwcp_gateway.auth.accounts import Accounts, User
-from dwcp_gateway.limits import GatewayLimits
+from dwcp_protocol.messages.query import may_be_old
+from dwcp_protocol.messages.rights import ALL_RIGHTS
 from dwcp_replica.store.store import Store
 from dwcp_sim.world.memory_records import MemoryRecords
 from support.client_changes import read_write

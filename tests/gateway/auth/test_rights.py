@@ -14,7 +14,6 @@ import grpc
 import pytest
 
 from dwcp import errors
-from dwcp.wire.codes import Code
 from dwcp_console.documents import OpenDocument
 from dwcp_console.server import Console
 from dwcp_console.site import GatewayHost
@@ -22,6 +21,7 @@ from dwcp_gateway.auth import tokens
 from dwcp_gateway.auth.tokens import Caller
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services.methods import METHODS, PATHS, STREAMS
+from dwcp_protocol.messages.codes import Code
 from support.gateway.guarded import WAIT_S, HttpCaller, cluster, no_status
 from support.gateway.json_api import b64
 

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from dwcp import errors
-from dwcp.wire.codes import Code
 from dwcp_gateway.auth.passwords import hash_password
 from dwcp_gateway.auth.tokens import TOKEN_S, Tokens
+from dwcp_protocol.messages.codes import Code
 from support.gateway.guarded import cluster
 
 

@@ -16,8 +16,7 @@ import pytest
 from click.testing import CliRunner
 
 from dwcp import Code, errors
-from dwcp.driver import driver_of
-from dwcp.wire.accounts import AccountsGetRequest, AccountsResponse, AccountsSetRequest
+from dwcp.driver.driver import driver_of
 from dwcp_cli.group import dwcp as command
 from dwcp_gateway.auth.account_store import disable_authentication
 from dwcp_gateway.auth.accounts import Accounts
@@ -26,6 +25,7 @@ from dwcp_gateway.auth.tokens import NO_NAME, WRONG_PASSWORD, Caller
 from dwcp_gateway.auth.user_file import BadUsersError, read_users
 from dwcp_gateway.limits import GatewayLimits
 from dwcp_gateway.proto import rpc_pb2 as pb
+from dwcp_protocol.messages.accounts import AccountsGetRequest, AccountsResponse, AccountsSetRequest
 from support.client.loopback import Loopback
 from support.gateway.grpc_client import credentials_of
 from support.gateway.guarded import WAIT_S, Cluster, HttpCaller, cluster, write_data_directory

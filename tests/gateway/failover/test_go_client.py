@@ -9,7 +9,7 @@ from subprocess import PIPE
 
 import pytest
 
-from dwcp.wire.rights import ALL_RIGHTS
+from dwcp_protocol.messages.rights import ALL_RIGHTS
 from support.gateway.guarded import cluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]

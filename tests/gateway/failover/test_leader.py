@@ -9,7 +9,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from dwcp.wire.records import Protocol, Settings
+from dwcp_protocol.messages.records import Protocol, Settings
 from support.client.processes import failed_member, process_cluster
 from support.gateway.json_api import b64
 from support.gateway.process import gateway_process, post

@@ -14,9 +14,9 @@ from typing import Any
 import grpc
 import pytest
 
-from dwcp.wire.hello import GatewayNote
 from dwcp_gateway import presence
 from dwcp_gateway.proto import rpc_pb2 as pb
+from dwcp_protocol.messages.hello import GatewayNote
 from dwcp_replica.api import connect
 from support.gateway.guarded import Cluster, HttpCaller, cluster, user_file
 from support.gateway.json_api import b64

@@ -15,7 +15,7 @@ import aiohttp
 import pytest
 
 from dwcp.client import Client
-from dwcp.wire.records import Settings
+from dwcp_protocol.messages.records import Settings
 from support.cli.internet import Host
 from support.client.processes import process_cluster
 from support.gateway.patroni import SCOPE, Patroni, postgres_programs

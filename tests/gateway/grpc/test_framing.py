@@ -8,7 +8,6 @@ import gzip
 import grpc
 import pytest
 
-from dwcp.wire.codes import Code
 from dwcp_gateway.grpc.framing import PREFIX
 from dwcp_gateway.grpc.http2_headers import (
     DATA,
@@ -19,6 +18,7 @@ from dwcp_gateway.grpc.http2_headers import (
 )
 from dwcp_gateway.proto import lock_pb2
 from dwcp_gateway.proto import rpc_pb2 as pb
+from dwcp_protocol.messages.codes import Code
 from support.gateway.grpc_client import WatchStream
 from support.gateway.harness import Running, running
 from support.gateway.raw_http2 import PUT, RANGE, RANGE_MESSAGE, RawClient, raw_client

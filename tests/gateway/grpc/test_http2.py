@@ -14,7 +14,6 @@ import grpc
 import pytest
 import pytest_asyncio
 
-from dwcp.wire.codes import Code
 from dwcp_gateway.grpc import http2
 from dwcp_gateway.grpc.http2_headers import (
     ACK,
@@ -29,6 +28,7 @@ from dwcp_gateway.grpc.http2_headers import (
 )
 from dwcp_gateway.grpc.rpc import REQUEST_BYTES_MAX
 from dwcp_gateway.proto import rpc_pb2 as pb
+from dwcp_protocol.messages.codes import Code
 from support.client.inside import open_watches
 from support.factor import FACTOR, scaled
 from support.gateway.harness import Running, running

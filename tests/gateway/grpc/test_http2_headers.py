@@ -11,7 +11,6 @@ import hpack
 import pytest
 import pytest_asyncio
 
-from dwcp.wire.codes import Code
 from dwcp_gateway.grpc import http2
 from dwcp_gateway.grpc.http2_headers import (
     DATA,
@@ -23,6 +22,7 @@ from dwcp_gateway.grpc.http2_headers import (
     Http2Error,
     frame,
 )
+from dwcp_protocol.messages.codes import Code
 from support.factor import FACTOR, scaled
 from support.gateway.harness import Running, running
 from support.gateway.raw_http2 import RANGE, RANGE_MESSAGE, raw_client

@@ -8,12 +8,12 @@ import grpc
 import pytest
 
 from dwcp import Client, Limits, errors
-from dwcp.limits import Owner
 from dwcp_gateway.auth.tokens import Caller
 from dwcp_gateway.backends import Backends
 from dwcp_gateway.migrate.channel import GrpcChannel
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services.methods import METHODS, UNARY
+from dwcp_protocol.limits import Owner
 from support.client.inside import queue_of
 from support.gateway.guarded import cluster
 from support.gateway.harness import running, serving

@@ -11,11 +11,11 @@ import grpc
 import pytest
 from google.protobuf.message import Message
 
-from dwcp.wire.codes import Code
 from dwcp_gateway.proto import auth_pb2, election_pb2, lock_pb2
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services import keys, maintenance
 from dwcp_gateway.services.methods import METHODS, UNARY
+from dwcp_protocol.messages.codes import Code
 from support.factor import FACTOR, scaled
 from support.gateway.harness import Running
 from support.wait import until

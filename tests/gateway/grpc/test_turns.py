@@ -27,7 +27,7 @@ from dwcp_gateway.http.server import JsonServer
 from dwcp_gateway.port import open_port
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services.methods import METHODS
-from dwcp_runtime.event_loop import EventLoop
+from dwcp_runtime.server.event_loop import EventLoop
 from support.gateway.harness import Running, running
 from support.gateway.raw_http2 import PUT, RANGE, RawClient
 from support.replica.authority import Authority

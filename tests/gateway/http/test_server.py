@@ -14,10 +14,10 @@ from typing import Any
 import aiohttp
 import pytest
 
-from dwcp import system
-from dwcp.driver import driver_of
-from dwcp.wire.codes import Code
+from dwcp.driver.driver import driver_of
 from dwcp_gateway.http.server import BODY_BYTES_MAX
+from dwcp_protocol.messages.codes import Code
+from dwcp_runtime import system
 from support.client.loopback import altered
 from support.factor import FACTOR, scaled
 from support.gateway.harness import Running, running

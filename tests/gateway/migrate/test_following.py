@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from dwcp.wire.constants import MAX_KEY_BYTES
 from dwcp_gateway.migrate.follower import Follower, Position, prepare
 from dwcp_gateway.migrate.key_copy import digest
 from dwcp_gateway.migrate.stores import EtcdApi, MigrationError, first, header_of
 from dwcp_gateway.proto import rpc_pb2 as pb
+from dwcp_protocol.messages.constants import MAX_KEY_BYTES
 from support.migrate.etcd import Both, both, read, write
 from support.wait import until
 

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from dwcp import Put, errors
-from dwcp.wire.operations import PageRequest
 from dwcp_gateway.services import etcd_snapshot
+from dwcp_protocol.messages.operations import PageRequest
 from support.gateway.harness import running
 
 pytestmark = pytest.mark.thorough

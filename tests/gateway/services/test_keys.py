@@ -10,9 +10,9 @@ from types import SimpleNamespace
 import pytest
 
 from dwcp._session.operation_queue import Group
-from dwcp.wire.operations import LeaseGrantRequest
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services import keys
+from dwcp_protocol.messages.operations import LeaseGrantRequest
 from support.client.inside import queue_of
 from support.gateway.harness import Running
 from support.wait import until

@@ -10,12 +10,12 @@ import pytest
 import pytest_asyncio
 
 from dwcp import errors
-from dwcp.wire.codes import Code
-from dwcp.wire.operations import LeaseGrantRequest, LeaseGrantResponse
 from dwcp_gateway.proto import election_pb2 as election
 from dwcp_gateway.proto import lock_pb2 as lock
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services import locks, messages
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.operations import LeaseGrantRequest, LeaseGrantResponse
 from support.client.inside import queue_of
 from support.gateway.harness import Running, running
 from support.wait import until

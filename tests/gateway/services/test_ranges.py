@@ -10,10 +10,10 @@ import grpc
 import pytest
 
 from dwcp import Put
-from dwcp.wire.operations import PageRequest, RangeResponse
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services import messages
 from dwcp_gateway.services.ranges import read_large_range
+from dwcp_protocol.messages.operations import PageRequest, RangeResponse
 from dwcp_replica.store.kv import ranges
 from dwcp_replica.store.kv.limits import KeyLimits
 from dwcp_replica.store.limits import StoreLimits

@@ -13,9 +13,9 @@ import aiohttp
 import pytest
 
 from dwcp import Client, Get, Limits
-from dwcp.wire import operations as wire
 from dwcp_gateway.backend import Backend
 from dwcp_gateway.services.methods import METHODS, STREAMS, UNARY
+from dwcp_protocol.messages import operations as wire
 from support.gateway.harness import TIMEOUT_MS, running, serving
 from support.replica.harness import PATIENT, Tasks
 

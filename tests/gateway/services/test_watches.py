@@ -14,11 +14,11 @@ import aiohttp
 import grpc
 import pytest
 
-from dwcp import subscription
-from dwcp.wire.codes import Code
+from dwcp.driver import subscription
 from dwcp_gateway.limits import GatewayLimits
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services import keys, watches
+from dwcp_protocol.messages.codes import Code
 from support.client.inside import open_watches
 from support.gateway.grpc_client import WatchStream
 from support.gateway.harness import Running, running

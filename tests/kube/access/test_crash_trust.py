@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 import pytest
 
-from dwcp.wire.epoch_chain import read_records
 from dwcp_operator.kube.objects.secrets import EPOCHS, data_of
+from dwcp_protocol.messages.epoch_chain import read_records
 from support.client_specs import default_and_web, with_all_rights
 from support.kube import reliability
 from support.kube.load import Load

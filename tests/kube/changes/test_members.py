@@ -6,8 +6,8 @@ import time
 
 import pytest
 
-from dwcp.wire.epoch_chain import read_records
 from dwcp_operator.kube.objects.secrets import EPOCHS, data_of
+from dwcp_protocol.messages.epoch_chain import read_records
 from support.kube import reliability
 from support.kube.load import Load
 from support.kube.product import Cluster, Make

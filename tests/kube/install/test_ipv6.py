@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from dwcp_runtime.addresses import join_address
+from dwcp_runtime.net.addresses import join_address
 from support.kube import product
 from support.kube.backups import claim, last_of, take
 from support.kube.outside import Outsider, gateway_field

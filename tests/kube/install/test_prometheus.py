@@ -14,7 +14,7 @@ import yaml
 
 from dwcp_operator.kube.objects import monitoring
 from dwcp_operator.plan.inconsistency import InconsistencyReason
-from dwcp_runtime.expiry import Validity
+from dwcp_runtime.tls.expiry import Validity
 from support.cli.local import MANIFEST, Local, local_cluster
 from support.kube.subjects import subject
 from support.prometheus import Prometheus, prometheus, promtool

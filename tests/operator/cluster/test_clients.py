@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp.identity import Ed25519Verifier
-from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain
-from dwcp.wire.records import ClientIdentity
-from dwcp.wire.rights import ALL_RIGHTS
 from dwcp_operator.cluster.genesis import is_revoked
 from dwcp_operator.plan.clients import client_changes
+from dwcp_protocol.messages.epoch_chain import CertifiedRecord, RecordChain
+from dwcp_protocol.messages.records import ClientIdentity
+from dwcp_protocol.messages.rights import ALL_RIGHTS
+from dwcp_runtime.identity import Ed25519Verifier
 from support.store.driver import ALICE, BOB, GENESIS
 
 NEW = b"n" * 32

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from dwcp.net.resolve import look_up
 from dwcp_operator.cluster.dns_check import PATIENCE_S, DnsCheck
 from dwcp_operator.plan.observation import MemberObserved
+from dwcp_runtime.net.resolve import look_up
 from support.kube.reports import healthy_report
 
 

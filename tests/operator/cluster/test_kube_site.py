@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 import yaml
 
-from dwcp.net.http import open_session
 from dwcp_operator.cluster.reconciler import IDLE_S, Reconciler
 from dwcp_operator.kube import sites
 from dwcp_operator.kube.objects.site import Exposure, service
 from dwcp_operator.kube.snapshot import KubeSnapshot, subject_of
+from dwcp_runtime.net.http import open_session
 from support.kube.apiserver import ApiServer, serving
 from support.kube.genesis_setup import platform_of, reconciler, refreshed
 from support.kube.rounds import condition, rounds, status_of

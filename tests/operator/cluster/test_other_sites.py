@@ -9,15 +9,15 @@ import psutil
 import pytest
 from msgspec.structs import replace
 
-from dwcp.identity import Ed25519Signer, Ed25519Verifier
-from dwcp.net.http import Connector, open_session
-from dwcp.net.member_client import MemberError
 from dwcp_operator.cluster.other_sites import OtherSites
 from dwcp_operator.cluster.polls import Polls
 from dwcp_operator.cluster.probe import Probe, remote_probe
 from dwcp_operator.local.layout import Layout, read_supervisor
 from dwcp_operator.plan.site import Standing
-from dwcp_runtime.wire import notices
+from dwcp_protocol.cluster import notices
+from dwcp_runtime.identity import Ed25519Signer, Ed25519Verifier
+from dwcp_runtime.net.http import Connector, open_session
+from dwcp_runtime.net.member_client import MemberError
 from support.cli.sites import NAMES, free_address, local_sites, policy_of
 
 

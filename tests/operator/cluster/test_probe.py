@@ -13,11 +13,10 @@ import msgspec
 import pytest
 from aiohttp import web
 
-from dwcp.identity import Ed25519Signer
-from dwcp.net.http import open_session
-from dwcp.net.member_client import MemberError
-from dwcp.wire.constants import CLUSTER_VERSION
-from dwcp.wire.records import (
+from dwcp_operator.cluster.probe import Probe
+from dwcp_operator.plan.observation import Report
+from dwcp_protocol.messages.constants import CLUSTER_VERSION
+from dwcp_protocol.messages.records import (
     EpochRecord,
     Identity,
     Member,
@@ -27,8 +26,9 @@ from dwcp.wire.records import (
     scope_of,
     start_hash,
 )
-from dwcp_operator.cluster.probe import Probe
-from dwcp_operator.plan.observation import Report
+from dwcp_runtime.identity import Ed25519Signer
+from dwcp_runtime.net.http import open_session
+from dwcp_runtime.net.member_client import MemberError
 
 NAMES = tuple(f"demo-{i}" for i in range(4))
 SIGNERS = tuple(Ed25519Signer(bytes([i + 1]) * 32) for i in range(4))

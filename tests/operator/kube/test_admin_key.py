@@ -10,11 +10,6 @@ import aiohttp
 import msgspec
 import pytest
 
-from dwcp.identity import Ed25519Signer
-from dwcp.net.member_client import MemberError
-from dwcp.wire.epoch_chain import CertifiedRecord
-from dwcp.wire.records import ClientIdentity, EpochRecord
-from dwcp.wire.rights import ALL_RIGHTS, ClientRights
 from dwcp_operator.cluster.admin_key import FOREIGN_CHANGES_MAX, AdminKey
 from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.observer import Observer
@@ -27,7 +22,12 @@ from dwcp_operator.resource.cluster import (
     KeyRotationStatus,
     MembershipStatus,
 )
-from dwcp_runtime.wire.admin_orders import admin_change
+from dwcp_protocol.cluster.admin_orders import admin_change
+from dwcp_protocol.messages.epoch_chain import CertifiedRecord
+from dwcp_protocol.messages.records import ClientIdentity, EpochRecord
+from dwcp_protocol.messages.rights import ALL_RIGHTS, ClientRights
+from dwcp_runtime.identity import Ed25519Signer
+from dwcp_runtime.net.member_client import MemberError
 from support.kube.apiserver import ApiServer, serving
 from support.kube.genesis_setup import platform_of, published, refreshed
 from support.kube.subjects import UID

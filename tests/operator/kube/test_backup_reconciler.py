@@ -12,8 +12,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from dwcp.identity import Ed25519Signer
-from dwcp_operator.backups.pod_progress import published
+from dwcp_maintenance.backups.pod_progress import published
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.kube import job_progress
 from dwcp_operator.kube.api import ApiError
@@ -25,9 +24,10 @@ from dwcp_operator.kube.objects.pod import PodSettings
 from dwcp_operator.kube.platform import KubeSettings
 from dwcp_operator.kube.writer import Writer
 from dwcp_operator.resource.secret_ids import SecretId
-from dwcp_runtime.probe_settings import PROGRESS_PORT_VARIABLE
+from dwcp_protocol.cluster.backup import Permit
+from dwcp_runtime.identity import Ed25519Signer
 from dwcp_runtime.progress import Progress, ignore_progress
-from dwcp_runtime.wire.backup import Permit
+from dwcp_runtime.server.probe_settings import PROGRESS_PORT_VARIABLE
 from support.kube.apiserver import ApiServer, merged, now, serving
 from support.kube.subjects import resource, subject
 from support.replica.ports import free_port

@@ -21,8 +21,8 @@ from dwcp_operator.kube.certificate_authority import (
     authority,
     renewed,
 )
-from dwcp_runtime.certificates import TlsFiles
-from dwcp_runtime.expiry import validity_of
+from dwcp_runtime.tls.certificates import TlsFiles
+from dwcp_runtime.tls.expiry import validity_of
 
 NOW = datetime.now(UTC).replace(microsecond=0)
 HOSTS = ("demo-gateway.shop.svc", "localhost")

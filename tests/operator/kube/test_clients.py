@@ -9,11 +9,6 @@ import aiohttp
 import msgspec
 import pytest
 
-from dwcp.identity import Ed25519Signer
-from dwcp.net.member_client import MemberError
-from dwcp.wire.epoch_chain import CertifiedRecord, read_records, successor
-from dwcp.wire.records import ClientIdentity
-from dwcp.wire.rights import ALL_RIGHTS
 from dwcp_operator.cluster.clients import Clients
 from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.keys import Keyring
@@ -25,6 +20,11 @@ from dwcp_operator.kube.platform import EPOCHS_BYTES_MAX, EPOCHS_WARNING_BYTES, 
 from dwcp_operator.plan.observation import Desired, Observed
 from dwcp_operator.resource.access import rotation_annotation
 from dwcp_operator.status.situation import situation
+from dwcp_protocol.messages.epoch_chain import CertifiedRecord, read_records, successor
+from dwcp_protocol.messages.records import ClientIdentity
+from dwcp_protocol.messages.rights import ALL_RIGHTS
+from dwcp_runtime.identity import Ed25519Signer
+from dwcp_runtime.net.member_client import MemberError
 from support.client_specs import with_all_rights
 from support.kube.apiserver import ApiServer, serving
 from support.kube.genesis_setup import platform_of, published

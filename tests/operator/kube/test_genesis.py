@@ -7,10 +7,6 @@ import msgspec
 import pytest
 
 from dwcp.client import Client
-from dwcp.identity import Ed25519Signer, Ed25519Verifier
-from dwcp.wire.constants import STATE_FORMAT
-from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.records import check_genesis, is_complete, start_hash
 from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.keys import Keyring
 from dwcp_operator.cluster.reconciler import USED_NAMES_MAX, newest_names
@@ -20,6 +16,10 @@ from dwcp_operator.kube.objects.genesis import genesis_map
 from dwcp_operator.kube.writer import TakenError
 from dwcp_operator.plan.desired_state import rollout
 from dwcp_operator.resource.cluster import ClusterStatus, KeyRotationStatus, MembershipStatus
+from dwcp_protocol.messages.constants import STATE_FORMAT
+from dwcp_protocol.messages.epoch_chain import RecordChain
+from dwcp_protocol.messages.records import check_genesis, is_complete, start_hash
+from dwcp_runtime.identity import Ed25519Signer, Ed25519Verifier
 from support.client_specs import with_all_rights
 from support.kube.apiserver import ApiServer, serving
 from support.kube.genesis_setup import (

@@ -12,15 +12,15 @@ import pytest
 import yaml
 from msgspec.structs import replace
 
-from dwcp.wire.records import decode_genesis
-from dwcp_operator.backups.first_revision import STEP_MIN
+from dwcp_maintenance.backups.first_revision import STEP_MIN
 from dwcp_operator.kube.objects.secrets import data_of, encoded
 from dwcp_operator.resource.access import rotation_annotation
 from dwcp_operator.resource.cluster import PAUSED_ANNOTATION
 from dwcp_operator.resource.recovery import RECOVER_ANNOTATION, target_of
 from dwcp_operator.resource.secret_ids import ADMIN, NEXT_ADMIN_FILE
 from dwcp_operator.secret_store import new_key
-from dwcp_runtime.wire.verified_history import HISTORY_FILE, VerifiedHistory
+from dwcp_protocol.cluster.verified_history import HISTORY_FILE, VerifiedHistory
+from dwcp_protocol.messages.records import decode_genesis
 from support.kube.apiserver import Object
 from support.kube.simulated.platform import CLAIMS, is_true
 from support.kube.simulated.world import World

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from dwcp.wire.constants import STATE_FORMAT
 from dwcp_operator.cluster.changes import ChangeError, wait_until
 from dwcp_operator.local.apply import apply, preview, replace_manifest
 from dwcp_operator.local.changes import read
@@ -20,6 +19,7 @@ from dwcp_operator.local.prepare import prepare
 from dwcp_operator.resource.access import rotation_annotation
 from dwcp_operator.resource.cluster import PAUSED_ANNOTATION, DWCPCluster
 from dwcp_operator.resource.manifest import load_manifest
+from dwcp_protocol.messages.constants import STATE_FORMAT
 
 
 def manifest(spec: str = "{}", name: str = "demo", namespace: str = "default") -> DWCPCluster:

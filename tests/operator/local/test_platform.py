@@ -9,10 +9,6 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from dwcp.identity import Ed25519Signer, Ed25519Verifier
-from dwcp.wire.constants import CLUSTER_VERSION
-from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.records import SignedGenesis, check_genesis, is_complete
 from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.keys import Keyring
 from dwcp_operator.errors import ActionError, StoreError, UnreadableError
@@ -27,6 +23,10 @@ from dwcp_operator.resource.cluster import ClusterStatus
 from dwcp_operator.resource.manifest import load_manifest
 from dwcp_operator.resource.secret_ids import ADMIN
 from dwcp_operator.status.situation import situation
+from dwcp_protocol.messages.constants import CLUSTER_VERSION
+from dwcp_protocol.messages.epoch_chain import RecordChain
+from dwcp_protocol.messages.records import SignedGenesis, check_genesis, is_complete
+from dwcp_runtime.identity import Ed25519Signer, Ed25519Verifier
 from support.kube.genesis_setup import IDENTITIES, SIGNERS, signed_by_all
 
 TEXT = (

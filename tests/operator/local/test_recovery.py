@@ -15,12 +15,11 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from dwcp.trust_sources import load_history
-from dwcp.wire.records import Origin
-from dwcp_operator.admin.directory import load_chain, load_genesis
-from dwcp_operator.backups.errors import BackupError
-from dwcp_operator.backups.replay import Verified
-from dwcp_operator.backups.sources import Sources
+from dwcp.proofs.trust_sources import load_history
+from dwcp_maintenance.admin.directory import load_chain, load_genesis
+from dwcp_maintenance.backups.errors import BackupError
+from dwcp_maintenance.backups.replay import Verified
+from dwcp_maintenance.backups.sources import Sources
 from dwcp_operator.local import recovery, switch
 from dwcp_operator.local.errors import AlreadyRunningError, RefusedChangeError
 from dwcp_operator.local.layout import (
@@ -38,8 +37,9 @@ from dwcp_operator.resource.cluster import (
     DWCPCluster,
 )
 from dwcp_operator.secret_store import new_key
+from dwcp_protocol.cluster.verified_history import HISTORY_FILE, VerifiedHistory
+from dwcp_protocol.messages.records import Origin
 from dwcp_replica.store.backup.loss import Loss
-from dwcp_runtime.wire.verified_history import HISTORY_FILE, VerifiedHistory
 from support.client.in_process import connected_cluster
 from support.client.members import Members
 from support.replica.ports import free_port

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from dwcp_operator.admin.directory import load_genesis
-from dwcp_operator.backups.errors import BackupError
+from dwcp_maintenance.admin.directory import load_genesis
+from dwcp_maintenance.backups.errors import BackupError
 from dwcp_operator.local import recovery, site_recovery, switch
 from dwcp_operator.local.errors import RefusedChangeError
 from dwcp_operator.local.layout import Layout, open_layout, public_key

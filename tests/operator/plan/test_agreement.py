@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from dwcp.wire.status import FORGED_ANSWER, Divergence
 from dwcp_operator.plan.agreement import Agreement, agreement, cluster_clock_ms, has_settled
 from dwcp_operator.plan.observation import EvidenceSeen, ObservedMembership, Report
+from dwcp_protocol.messages.status import FORGED_ANSWER, Divergence
 from support.kube.reports import healthy_report
 
 NAMES = tuple(f"demo-{number}" for number in range(7))

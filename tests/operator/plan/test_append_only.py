@@ -8,10 +8,10 @@ import msgspec
 import pytest
 from pydantic import ValidationError
 
-from dwcp.wire.records import EncodedSettings, Origin
-from dwcp_operator.plan.differences import differences
 from dwcp_operator.plan.settings import restore_problem
 from dwcp_operator.resource.cluster import ClusterSpec
+from dwcp_protocol.messages.records import EncodedSettings, Origin
+from dwcp_runtime.text.differences import differences
 
 LINES = [{"name": name, "address": f"{name}:7000", "key": name * 64} for name in "abcd"]
 

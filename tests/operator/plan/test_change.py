@@ -11,7 +11,6 @@ from dataclasses import dataclass, replace
 
 import pytest
 
-from dwcp.wire.quorum import quorum
 from dwcp_operator.plan.change import wanted_change
 from dwcp_operator.plan.departures import DepartureReason
 from dwcp_operator.plan.forecast import Forecast, forecast
@@ -38,6 +37,7 @@ from dwcp_operator.plan.steps import (
     WaitFor,
     WaitReason,
 )
+from dwcp_protocol.messages.quorum import quorum
 from support.kube.reports import healthy_report
 
 NAMES = tuple(f"demo-{i}" for i in range(4))

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp.wire.records import ClientIdentity
-from dwcp.wire.rights import NO_RIGHTS, ClientRights
 from dwcp_operator.plan.clients import client_changes, next_client
 from dwcp_operator.resource.access import ClientSpec
+from dwcp_protocol.messages.records import ClientIdentity
+from dwcp_protocol.messages.rights import NO_RIGHTS, ClientRights
 
 WANTED = ClientSpec.model_validate({"name": "web", "read": ["a", "b"]})
 CURRENT = ClientIdentity("web", b"m" * 32, ClientRights(read=("a",)))

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from dwcp.wire.status import Divergence
 from dwcp_operator.plan import backoff
 from dwcp_operator.plan.departures import leaving
 from dwcp_operator.plan.inconsistency import differing_states, stuck_entry
 from dwcp_operator.plan.observation import Desired, MemberObserved, Observed, Volume
+from dwcp_protocol.messages.status import Divergence
 from dwcp_replica.node.config import EXIT_STUCK
 from support.kube.reports import healthy_report
 

@@ -8,11 +8,11 @@ from itertools import combinations_with_replacement
 import msgspec
 import pytest
 
-from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.quorum import SIZES, down_max, liars, quorum
 from dwcp_operator.plan.history import loss_message, next_history
 from dwcp_operator.plan.observation import Report
-from dwcp_runtime.wire.verified_history import VerifiedHistory
+from dwcp_protocol.cluster.verified_history import VerifiedHistory
+from dwcp_protocol.messages.epoch_chain import RecordChain
+from dwcp_protocol.messages.quorum import SIZES, down_max, liars, quorum
 from dwcp_sim.world.crypto import member_of
 from support.client.epochs import Epochs
 from support.kube.reports import healthy_report

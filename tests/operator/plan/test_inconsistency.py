@@ -6,7 +6,6 @@ from dataclasses import replace
 
 import pytest
 
-from dwcp.wire.status import Divergence
 from dwcp_operator.plan import steps
 from dwcp_operator.plan.change import wanted_change
 from dwcp_operator.plan.observation import (
@@ -23,6 +22,7 @@ from dwcp_operator.status.cluster_status import cluster_status
 from dwcp_operator.status.events import transitions
 from dwcp_operator.status.readiness import Readiness
 from dwcp_operator.status.situation import situation
+from dwcp_protocol.messages.status import Divergence
 from support.kube.reports import healthy_report
 
 NAMES = tuple(f"demo-{number}" for number in range(4))

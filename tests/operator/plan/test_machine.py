@@ -8,16 +8,16 @@ from typing import Any
 import msgspec
 import pytest
 
-from dwcp.wire.records import MachineSetting, Origin, Settings
-from dwcp_operator.backups.local_restore import spec_of
 from dwcp_operator.kube.objects.backup import reader_pod, restore_hash, restore_pod
 from dwcp_operator.kube.objects.pod import PodSettings
+from dwcp_operator.local.prepare_restore import spec_of
 from dwcp_operator.plan import backoff
 from dwcp_operator.plan.departures import leaving
 from dwcp_operator.plan.desired_state import machine_problem, rollout
 from dwcp_operator.plan.observation import Desired, MemberObserved, Observed, Volume
 from dwcp_operator.plan.settings import restore_problem, settings_of
 from dwcp_operator.resource.cluster import ClusterStatus, DWCPCluster
+from dwcp_protocol.messages.records import MachineSetting, Origin, Settings
 from dwcp_replica.node.config import EXIT_MACHINE
 from support.kube.subjects import subject
 from support.store.driver import GENESIS

@@ -9,12 +9,12 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from dwcp.wire.constants import VALID_MS
-from dwcp.wire.signing import ZERO_HASH
-from dwcp.wire.sites import Policy, founding_record, sites_of
 from dwcp_operator.plan.notices import Heard, Notices
 from dwcp_operator.plan.site import Standing
-from dwcp_runtime.wire.notices import Notice
+from dwcp_protocol.cluster.notices import Notice
+from dwcp_protocol.messages.constants import VALID_MS
+from dwcp_protocol.messages.signing import ZERO_HASH
+from dwcp_protocol.messages.sites import Policy, founding_record, sites_of
 from support.consensus.sites import SITES, SitesConversation
 
 NOW_MS = 123_456_789

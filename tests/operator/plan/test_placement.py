@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 
-from dwcp.wire.quorum import down_max
 from dwcp_operator.plan.change import MembershipChange, wanted_change
 from dwcp_operator.plan.departures import STRANDED_MS, DepartureReason
 from dwcp_operator.plan.observation import (
@@ -28,6 +27,7 @@ from dwcp_operator.plan.observation import (
     Volume,
 )
 from dwcp_operator.plan.placement import Place, place
+from dwcp_protocol.messages.quorum import down_max
 from support.kube.reports import healthy_report
 
 PENDING = Cause(CauseReason.UNSCHEDULABLE, "no node can run the Pod")

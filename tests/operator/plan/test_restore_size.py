@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from dwcp.wire.records import Origin
-from dwcp.wire.signing import ZERO_HASH
 from dwcp_operator.plan.settings import restore_problem
 from dwcp_operator.resource.cluster import ClusterSpec
-from dwcp_runtime.wire.volume import MIB
+from dwcp_protocol.cluster.volume import MIB
+from dwcp_protocol.messages.records import Origin
+from dwcp_protocol.messages.signing import ZERO_HASH
 
 SPEC = ClusterSpec.model_validate({"storage": {"size": "1Gi"}, "quota": "100Mi"})
 

@@ -11,7 +11,6 @@ from dataclasses import dataclass, replace
 
 import pytest
 
-from dwcp.wire.quorum import quorum
 from dwcp_operator.plan.observation import (
     Cause,
     CauseReason,
@@ -34,6 +33,7 @@ from dwcp_operator.plan.steps import (
     WaitFor,
     WaitReason,
 )
+from dwcp_protocol.messages.quorum import quorum
 from support.kube.reports import healthy_report
 
 OLD = "old"

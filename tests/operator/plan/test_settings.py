@@ -7,13 +7,13 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from dwcp.wire.records import ADDED_IN, ModePolicy, Settings
-from dwcp.wire.sites import founding_record
-from dwcp_operator.plan.differences import setting_changes
 from dwcp_operator.plan.observation import MemberObserved
 from dwcp_operator.plan.settings import protocol_for, settings_of
 from dwcp_operator.resource.cluster import ClusterSpec
 from dwcp_operator.resource.sites import SharedPolicy
+from dwcp_protocol.messages.records import ADDED_IN, ModePolicy, Settings
+from dwcp_protocol.messages.sites import founding_record
+from dwcp_runtime.text.differences import setting_changes
 from support.store.driver import GENESIS
 
 MIB = 2**20

@@ -9,9 +9,6 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from dwcp.net.http import open_session
-from dwcp.wire.records import Settings
-from dwcp.wire.sites import Policy, SiteList, SitesOrder, sites_of
 from dwcp_operator.plan.agreement import has_settled
 from dwcp_operator.plan.departures import DepartureReason, leaving
 from dwcp_operator.plan.notices import Heard, Notices
@@ -30,8 +27,11 @@ from dwcp_operator.plan.site import ListContent, Standing, first_policy_problem,
 from dwcp_operator.plan.steps import RollMember, WaitReason
 from dwcp_operator.resource.cluster import ClusterSpec
 from dwcp_operator.status.sites import pending_text
+from dwcp_protocol.cluster.notices import Notice
+from dwcp_protocol.messages.records import Settings
+from dwcp_protocol.messages.sites import Policy, SiteList, SitesOrder, sites_of
+from dwcp_runtime.net.http import open_session
 from dwcp_runtime.progress import STALL_S
-from dwcp_runtime.wire.notices import Notice
 from support.consensus.sites import HONEST, SITES, SitesConversation
 from support.kube.apiserver import serving
 from support.kube.genesis_setup import reconciler

@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from dwcp.wire.sites import own_list
 from dwcp_operator.plan.observation import Desired
 from dwcp_operator.plan.site import Standing, first_policy_problem, recovery_notes
 from dwcp_operator.resource.cluster import ClusterSpec
+from dwcp_protocol.messages.sites import own_list
 from support.client.members import Members, signer
 from support.replica.site_keys import NAMES, policy_of, sites_genesis
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp.wire.documents.strategies import Ranked, StrategyRule
 from dwcp_operator.resource.manifest import ManifestError, load_manifest
 from dwcp_operator.resource.rules import forbidden_changes
+from dwcp_protocol.messages.documents.strategies import Ranked, StrategyRule
 
 MANIFEST = """
 apiVersion: dwcp.dev/v1alpha1

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp.wire.records import ModePolicy
 from dwcp_operator.resource.manifest import load_manifest
 from dwcp_operator.resource.rules import forbidden_changes
+from dwcp_protocol.messages.records import ModePolicy
 
 MANIFEST = """
 apiVersion: dwcp.dev/v1alpha1

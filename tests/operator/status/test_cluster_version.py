@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp.wire.constants import CLUSTER_VERSION, CLUSTER_VERSION_MIN
 from dwcp_operator.plan.observation import Desired, GenesisHeld, MemberObserved, Observed
 from dwcp_operator.resource.problems import is_notable
 from dwcp_operator.status.cluster_version import judge_version_behind
 from dwcp_operator.status.situation import situation
 from dwcp_operator.status.verdict import Verdict
+from dwcp_protocol.messages.constants import CLUSTER_VERSION, CLUSTER_VERSION_MIN
 from support.kube.reports import healthy_report
 
 NAMES = tuple(f"demo-{number}" for number in range(4))

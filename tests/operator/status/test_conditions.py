@@ -8,8 +8,6 @@ from typing import get_args
 
 import pytest
 
-from dwcp.wire.records import ModePolicy
-from dwcp.wire.status import DiskView, StoreView
 from dwcp_operator.plan.agreement import agreement
 from dwcp_operator.plan.inconsistency import InconsistencyReason
 from dwcp_operator.plan.observation import (
@@ -52,6 +50,8 @@ from dwcp_operator.status.limits import LimitReason
 from dwcp_operator.status.situation import Situation, situation
 from dwcp_operator.status.summary import summary
 from dwcp_operator.status.verdict import Reason
+from dwcp_protocol.messages.records import ModePolicy
+from dwcp_protocol.messages.status import DiskView, StoreView
 from support.kube.reports import healthy_report
 
 NAMES = tuple(f"demo-{i}" for i in range(4))

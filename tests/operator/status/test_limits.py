@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp.wire.status import LimitUse
 from dwcp_operator.plan.observation import Desired, MemberObserved, Observed, SiteRule
 from dwcp_operator.resource.problems import is_notable
 from dwcp_operator.status.limits import agreed_uses, judge_limits
+from dwcp_protocol.messages.status import LimitUse
 from support.kube.reports import healthy_report
 
 NAMES = tuple(f"demo-{number}" for number in range(4))

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp.wire.records import ModePolicy
 from dwcp_operator.status.phrases import mode_reason
+from dwcp_protocol.messages.records import ModePolicy
 
 AUTO = ModePolicy(detect=True, rtt_low_us=10_000, rtt_high_us=50_000)
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
-from dwcp.wire.records import Protocol
+from dwcp_protocol.messages.records import Protocol
 from dwcp_replica.consensus.coverage import REACHED
 from dwcp_sim import events
 from dwcp_sim.answers.run import simulate_answers

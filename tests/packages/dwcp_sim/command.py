@@ -20,7 +20,7 @@ from dwcp_cli.diagnostics.predict import SITES_FILE, show_predictions
 from dwcp_cli.examples import add_examples
 
 if TYPE_CHECKING:
-    from dwcp.wire.records import Protocol
+    from dwcp_protocol.messages.records import Protocol
     from dwcp_sim.bugs.bug_hunt import HuntResult
     from dwcp_sim.campaign import FailedRun
     from dwcp_sim.explore.search import SearchResult

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-from dwcp.wire.records import Protocol
+from dwcp_protocol.messages.records import Protocol
 
 
 class _Timed:

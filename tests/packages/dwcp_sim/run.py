@@ -20,16 +20,16 @@ from itertools import permutations, product
 from random import Random
 from typing import Any, Final
 
-from dwcp.wire.constants import CLUSTER_VERSION, LEASE_BYTES
-from dwcp.wire.epoch_chain import RecordsPage
-from dwcp.wire.records import (
+from dwcp_protocol.messages.constants import CLUSTER_VERSION, LEASE_BYTES
+from dwcp_protocol.messages.epoch_chain import RecordsPage
+from dwcp_protocol.messages.records import (
     ClientIdentity,
     EpochRecord,
     Settings,
     start_hash,
 )
-from dwcp.wire.rights import ALL_RIGHTS
-from dwcp.wire.signing import Signer
+from dwcp_protocol.messages.rights import ALL_RIGHTS
+from dwcp_protocol.messages.signing import Signer
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.effects import Alarm, FromPeer, HandOver
 from dwcp_replica.consensus.raft.state import RaftCore

@@ -12,9 +12,9 @@ from random import Random
 from typing import Final
 
 from dwcp._session.operation_queue import Limits
-from dwcp.wire.quorum import down_max
-from dwcp.wire.quorum import liars as liars_of
-from dwcp.wire.records import ModePolicy, Protocol, Trust
+from dwcp_protocol.messages.quorum import down_max
+from dwcp_protocol.messages.quorum import liars as liars_of
+from dwcp_protocol.messages.records import ModePolicy, Protocol, Trust
 from dwcp_sim.faults import (
     Crash,
     Cut,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-from dwcp.machine import Machine, Moment
+from dwcp_protocol.machine import Machine, Moment
 
 
 class ClockMachine(Machine):

@@ -61,7 +61,7 @@ def torture(
     lets them lie and replaces them. It also fills the store, and restores a backup. Exit code 0
     means that every check passed. Otherwise the logs and the history stay in the directory.
     """
-    from dwcp import system
+    from dwcp_runtime import system
     from dwcp_torture.launch import run_torture
 
     if not kube and not system.IS_LINUX:

@@ -15,17 +15,17 @@ from typing import Final
 
 from dwcp import errors
 from dwcp.client import Client
-from dwcp.wire.codes import Code
-from dwcp_operator.backups.attempt import Attempt, BackupPolicy
-from dwcp_operator.backups.catalog import Catalog
-from dwcp_operator.backups.download import NotTakenError
-from dwcp_operator.backups.errors import BackupError
-from dwcp_operator.backups.storage import open_storage
+from dwcp_maintenance.backups.attempt import Attempt, BackupPolicy
+from dwcp_maintenance.backups.catalog import Catalog
+from dwcp_maintenance.backups.download import NotTakenError
+from dwcp_maintenance.backups.errors import BackupError
+from dwcp_maintenance.backups.storage import open_storage
 from dwcp_operator.local import control
 from dwcp_operator.local.errors import LocalError
 from dwcp_operator.local.layout import Layout, open_layout
 from dwcp_operator.local.prepare import prepare
 from dwcp_operator.resource.cluster import BackupSource, Bootstrap
+from dwcp_protocol.messages.codes import Code
 from dwcp_torture.documents import edit_counts, lost_edits
 from dwcp_torture.links import Links
 from dwcp_torture.load import LEDGER_PREFIX

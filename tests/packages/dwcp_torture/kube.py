@@ -18,8 +18,8 @@ from pathlib import Path
 from random import Random
 from typing import Any, Final
 
-from dwcp.wire.quorum import SIZES, liars, quorum
 from dwcp_operator.resource.cluster import DWCPCluster
+from dwcp_protocol.messages.quorum import SIZES, liars, quorum
 from dwcp_torture.schedule import Fault, Scope, TortureError
 
 START_S_MAX: Final = 300.0

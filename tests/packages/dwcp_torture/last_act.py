@@ -19,13 +19,13 @@ import psutil
 
 from dwcp import errors
 from dwcp.client import Client
-from dwcp.wire.quorum import down_max
 from dwcp_operator.cluster.changes import ClusterChange, Resource, Tree
 from dwcp_operator.local import changes, control
 from dwcp_operator.local.errors import LocalError
 from dwcp_operator.local.layout import Layout, read_supervisor
 from dwcp_operator.local.processes import find_members, find_supervisor
 from dwcp_operator.local.status_file import read_status
+from dwcp_protocol.messages.quorum import down_max
 from dwcp_torture.load import LEDGER_PREFIX
 from dwcp_torture.schedule import TortureError
 

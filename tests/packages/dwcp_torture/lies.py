@@ -19,15 +19,15 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 import msgspec
 
-from dwcp.wire.envelope import Reply, decode_results
-from dwcp.wire.operations import PageResponse, RangeResponse, Result
-from dwcp.wire.query import QueryReply
-from dwcp.wire.records import EpochRecord, scope_of
-from dwcp.wire.signing import Signer
+from dwcp_protocol.cluster.log import Entry, batch_digest, decode_batch
+from dwcp_protocol.cluster.peer import PeerMessage, PrePrepare
+from dwcp_protocol.cluster.state import StateChunk
+from dwcp_protocol.messages.envelope import Reply, decode_results
+from dwcp_protocol.messages.operations import PageResponse, RangeResponse, Result
+from dwcp_protocol.messages.query import QueryReply
+from dwcp_protocol.messages.records import EpochRecord, scope_of
+from dwcp_protocol.messages.signing import Signer
 from dwcp_replica.consensus.effects import EVERYONE, Outbound
-from dwcp_runtime.wire.log import Entry, batch_digest, decode_batch
-from dwcp_runtime.wire.peer import PeerMessage, PrePrepare
-from dwcp_runtime.wire.state import StateChunk
 
 if TYPE_CHECKING:
     from dwcp_replica.node.config import NodeConfig

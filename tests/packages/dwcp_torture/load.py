@@ -28,12 +28,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from dwcp import errors
-from dwcp.client import Client
-from dwcp.keys import prefix_end
-from dwcp.results import WatchResponse
-from dwcp.txn import Get, Key, Put
-from dwcp.wire.operations import KeyValue
+from dwcp import Client, Get, Key, KeyValue, Put, WatchResponse, errors, prefix_end
 from dwcp_torture.documents import Author, lost_edits
 from dwcp_torture.history import Operation, WatchEvent, stale_reads, watch_faults
 

@@ -19,9 +19,6 @@ from typing import Final
 
 import psutil
 
-from dwcp.net.http import open_session
-from dwcp.net.member_client import MemberClient, ask_all
-from dwcp.wire.quorum import liars, quorum
 from dwcp_operator.cluster.changes import ReplaceMembers, SetMode
 from dwcp_operator.local import changes, control
 from dwcp_operator.local.errors import LocalError
@@ -31,6 +28,9 @@ from dwcp_operator.local.processes import find_members
 from dwcp_operator.local.status_file import read_status
 from dwcp_operator.resource.cluster import ClusterStatus, DWCPCluster
 from dwcp_operator.status.cluster_status import is_available
+from dwcp_protocol.messages.quorum import liars, quorum
+from dwcp_runtime.net.http import open_session
+from dwcp_runtime.net.member_client import MemberClient, ask_all
 from dwcp_torture import data_faults, last_act
 from dwcp_torture.links import CUT, Links
 from dwcp_torture.logs import Logs

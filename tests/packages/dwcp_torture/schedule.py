@@ -16,7 +16,7 @@ from enum import Enum
 from random import Random
 from typing import Final, Protocol
 
-from dwcp.wire.quorum import faults
+from dwcp_protocol.messages.quorum import faults
 
 HEAL_S_MAX: Final = 120.0
 """After a fault all members must vote again within this time."""

@@ -21,7 +21,7 @@ from dwcp_operator.local import __main__ as supervisor
 from dwcp_operator.local import control, ports
 from dwcp_operator.local.layout import Layout, MemberPorts, open_layout
 from dwcp_operator.local.member_processes import MemberProcesses
-from dwcp_runtime.files import replace_file
+from dwcp_runtime.files.atomic import replace_file
 from dwcp_torture.lies import lying
 
 

@@ -10,16 +10,7 @@ import msgspec
 import pytest
 import pytest_asyncio
 
-from dwcp.identity import Ed25519Signer, Ed25519Verifier
-from dwcp.trusted_history import TrustedHistory
-from dwcp.wire.accounts import AccountsGetRequest, AccountsResponse, AccountsSetRequest
-from dwcp.wire.operations import PutRequest
-from dwcp.wire.records import SignedGenesis
-from dwcp_replica.store.backup.errors import BackupFaultError
-from dwcp_replica.store.backup.state import Importer
-from dwcp_replica.store.kv.keystore import KeyStore
-from dwcp_replica.store.layout import TRAIL, after
-from dwcp_runtime.wire.backup import (
+from dwcp_protocol.cluster.backup import (
     BackupDamagedError,
     BackupEnd,
     BackupEntries,
@@ -29,6 +20,15 @@ from dwcp_runtime.wire.backup import (
     framed,
     parts_of,
 )
+from dwcp_protocol.messages.accounts import AccountsGetRequest, AccountsResponse, AccountsSetRequest
+from dwcp_protocol.messages.operations import PutRequest
+from dwcp_protocol.messages.records import SignedGenesis
+from dwcp_protocol.trusted_history import TrustedHistory
+from dwcp_replica.store.backup.errors import BackupFaultError
+from dwcp_replica.store.backup.state import Importer
+from dwcp_replica.store.kv.keystore import KeyStore
+from dwcp_replica.store.layout import TRAIL, after
+from dwcp_runtime.identity import Ed25519Signer, Ed25519Verifier
 from dwcp_sim.world.memory_records import MemoryRecords
 from support.replica.backups import from_backup, imported, keys, permit, take, write
 from support.replica.harness import Tasks

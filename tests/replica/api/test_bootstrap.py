@@ -9,9 +9,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from dwcp import system
-from dwcp.identity import Ed25519Signer, Ed25519Verifier
-from dwcp.wire.records import (
+from dwcp_protocol.messages.records import (
     NO_ADMIN,
     Identity,
     SignedGenesis,
@@ -19,6 +17,8 @@ from dwcp.wire.records import (
     is_complete,
 )
 from dwcp_replica.durable.faults import DiskFailure
+from dwcp_runtime import system
+from dwcp_runtime.identity import Ed25519Signer, Ed25519Verifier
 from support.replica.harness import Operator, Tasks
 from support.replica.stalled import GENESIS
 from support.wait import until

@@ -15,18 +15,18 @@ from aiohttp import web
 
 from dwcp import errors
 from dwcp.client import Client
-from dwcp.directory import trust_in
-from dwcp.driver import driver_of
-from dwcp.net.http import open_session
-from dwcp.net.member_client import MemberClient, MemberError
-from dwcp.net.tls import fingerprint, pinned
-from dwcp.net.websocket import WebSocket
-from dwcp.wire.records import SignedGenesis
-from dwcp_operator.admin.epochs import fetch_chain
-from dwcp_operator.admin.errors import NoAnswerError
+from dwcp.driver.driver import driver_of
+from dwcp_maintenance.admin.epochs import fetch_chain
+from dwcp_maintenance.admin.errors import NoAnswerError
+from dwcp_protocol.messages.records import SignedGenesis
 from dwcp_replica.__main__ import main
 from dwcp_replica.node.config import EXIT_REFUSED
-from dwcp_runtime.self_signed import temporary_context
+from dwcp_runtime.files.client_directory import trust_in
+from dwcp_runtime.net.http import open_session
+from dwcp_runtime.net.member_client import MemberClient, MemberError
+from dwcp_runtime.net.websocket import WebSocket
+from dwcp_runtime.tls.self_signed import temporary_context
+from dwcp_runtime.tls.trust import fingerprint, pinned
 from support.replica.authority import Authority
 from support.replica.harness import Tasks
 from support.wait import until

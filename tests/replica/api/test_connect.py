@@ -12,19 +12,19 @@ import aiohttp
 import msgspec
 import pytest
 
-from dwcp import system
-from dwcp.identity import Ed25519Signer
-from dwcp.wire.constants import MAX_ENVELOPE_BYTES
-from dwcp.wire.envelope import BusyReply, ClaimSession, Envelope, Rejected, Reply
-from dwcp.wire.hello import GATEWAYS_LISTED_MAX, GatewayNote
-from dwcp.wire.operations import PutResponse, RangeRequest
-from dwcp.wire.records import EpochRecord, Settings, SignedGenesis
+from dwcp_protocol.messages.constants import MAX_ENVELOPE_BYTES
+from dwcp_protocol.messages.envelope import BusyReply, ClaimSession, Envelope, Rejected, Reply
+from dwcp_protocol.messages.hello import GATEWAYS_LISTED_MAX, GatewayNote
+from dwcp_protocol.messages.operations import PutResponse, RangeRequest
+from dwcp_protocol.messages.records import EpochRecord, Settings, SignedGenesis
 from dwcp_replica.api.connect import (
     ClientHello,
     ServerHello,
     client_hello_signing_bytes,
 )
 from dwcp_replica.store.admission_rules import SPARE_PLACES
+from dwcp_runtime import system
+from dwcp_runtime.identity import Ed25519Signer
 from support.client.processes import process_cluster
 from support.net.raw import transport_of
 from support.replica.harness import Answer, Place, Tasks, decode_answer
@@ -216,7 +216,7 @@ async def test_invalid_frames_are_rejected_and_oversized_or_text_frames_close_th
 async def test_a_client_that_does_not_read_is_dropped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dwcp.limits.channel.QUEUE_BYTES_MAX", 1024 * 1024)
+    monkeypatch.setattr("dwcp_protocol.limits.channel.QUEUE_BYTES_MAX", 1024 * 1024)
     async with Tasks(tmp_path) as cluster:
         client = await cluster.bootstrap()
         place = cluster.places[0]

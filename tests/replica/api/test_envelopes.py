@@ -7,12 +7,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from dwcp.identity import Ed25519Signer
-from dwcp.wire.codes import Code
-from dwcp.wire.constants import MAX_ENVELOPE_BYTES
-from dwcp.wire.envelope import Envelope, EnvelopeBody, Rejected, Reply
-from dwcp.wire.operations import PutResponse, RangeRequest, RangeResponse
-from dwcp.wire.signing import ZERO_HASH
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.constants import MAX_ENVELOPE_BYTES
+from dwcp_protocol.messages.envelope import Envelope, EnvelopeBody, Rejected, Reply
+from dwcp_protocol.messages.operations import PutResponse, RangeRequest, RangeResponse
+from dwcp_protocol.messages.signing import ZERO_HASH
+from dwcp_runtime.identity import Ed25519Signer
 from support.replica.harness import RawClient, Tasks, refusal_metric
 from support.wait import until
 

@@ -8,10 +8,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from dwcp.identity import Ed25519Signer, Ed25519Verifier
-from dwcp.wire.epoch_chain import RecordChain, RecordsPage
-from dwcp.wire.records import EpochRecord, scope_of
-from dwcp_runtime.wire.switch import AdminOrder
+from dwcp_protocol.cluster.switch import AdminOrder
+from dwcp_protocol.messages.epoch_chain import RecordChain, RecordsPage
+from dwcp_protocol.messages.records import EpochRecord, scope_of
+from dwcp_runtime.identity import Ed25519Signer, Ed25519Verifier
 from dwcp_sim.clients.admin import NEVER_MS
 from support.replica.harness import Place, Tasks
 from support.wait import until

@@ -12,9 +12,9 @@ import aiohttp
 import msgspec
 import pytest
 
-from dwcp.net.tls import client_context
-from dwcp.wire.hello import ServerHello, client_hello
+from dwcp_protocol.messages.hello import ServerHello, client_hello
 from dwcp_replica.net.hello import PEER_PATH, answer
+from dwcp_runtime.tls.trust import client_context
 from support.net.raw import transport_of
 from support.replica.harness import Tasks
 from support.wait import until

@@ -14,16 +14,16 @@ from websockets.frames import Frame, Opcode
 
 from dwcp import Client, Code, Limits, errors
 from dwcp.documents._sync import synchronizer
-from dwcp.driver import driver_of
-from dwcp.wire.hello import RefusalNote, ServerHello, client_hello
-from dwcp.wire.operations import Failure, RangeRequest
+from dwcp.driver.driver import driver_of
 from dwcp_gateway.backend import Backend
 from dwcp_gateway.backends import Backends
+from dwcp_protocol.messages.hello import RefusalNote, ServerHello, client_hello
+from dwcp_protocol.messages.operations import Failure, RangeRequest
 from dwcp_replica.api.envelopes import decode_frame
 from dwcp_replica.limits import NodeLimits
 from dwcp_replica.store import failures, sessions
-from dwcp_runtime import refusals
-from dwcp_runtime.frame_socket import dial
+from dwcp_runtime.server import refusals
+from dwcp_runtime.server.frame_socket import dial
 from support.replica.harness import Tasks, refusal_metric
 from support.wait import until
 

@@ -11,15 +11,15 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from dwcp.identity import Ed25519Verifier
-from dwcp.net.deltas import RecentAnswers
-from dwcp.net.http import open_session
-from dwcp.net.member_client import BRIEF_BYTES_MAX, MemberClient
-from dwcp.wire.envelope import Rejected
-from dwcp.wire.records import scope_of
-from dwcp.wire.status import HistoryQuery
+from dwcp_protocol.cluster.log import Equivocation
+from dwcp_protocol.messages.envelope import Rejected
+from dwcp_protocol.messages.records import scope_of
+from dwcp_protocol.messages.status import HistoryQuery
 from dwcp_replica.durable.proofs import ProofArchive
-from dwcp_runtime.wire.log import Equivocation
+from dwcp_runtime.identity import Ed25519Verifier
+from dwcp_runtime.net.deltas import RecentAnswers
+from dwcp_runtime.net.http import open_session
+from dwcp_runtime.net.member_client import BRIEF_BYTES_MAX, MemberClient
 from dwcp_torture.links import Links
 from support.replica.harness import PATIENT, Place, RawClient, Tasks
 from support.replica.ports import free_port

@@ -12,13 +12,19 @@ import pytest
 
 from dwcp._session.operation_queue import Limits
 from dwcp.client import Client
-from dwcp.driver import driver_of
-from dwcp.identity import Ed25519Signer
-from dwcp.wire.constants import MAX_QUERY_BYTES
-from dwcp.wire.envelope import BusyReply, Rejected, Reply, decode_results
-from dwcp.wire.operations import AlarmRequest, Failure, PutRequest, RangeRequest, RangeResponse
-from dwcp.wire.query import QueryBody, QueryReply
-from dwcp_runtime.wire.log import Entry
+from dwcp.driver.driver import driver_of
+from dwcp_protocol.cluster.log import Entry
+from dwcp_protocol.messages.constants import MAX_QUERY_BYTES
+from dwcp_protocol.messages.envelope import BusyReply, Rejected, Reply, decode_results
+from dwcp_protocol.messages.operations import (
+    AlarmRequest,
+    Failure,
+    PutRequest,
+    RangeRequest,
+    RangeResponse,
+)
+from dwcp_protocol.messages.query import QueryBody, QueryReply
+from dwcp_runtime.identity import Ed25519Signer
 from support.replica.harness import PATIENT, RawClient, Tasks, refusal_metric
 from support.wait import until
 

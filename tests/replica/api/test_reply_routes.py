@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp.wire.envelope import BusyReply, Reply
+from dwcp_protocol.messages.envelope import BusyReply, Reply
 from dwcp_replica.api.reply_routes import ReplyRoutes, encode_answer
 from support.replica.harness import decode_answer
 

@@ -16,31 +16,31 @@ from msgspec.structs import replace
 from websockets.frames import Frame, Opcode
 
 from dwcp import Client
-from dwcp.crdt import Document, Rules
-from dwcp.crdt.authors import EpochAuthors
-from dwcp.driver import driver_of
-from dwcp.identity import Ed25519Verifier
-from dwcp.net.http import Connector
-from dwcp.net.tls import pinned
-from dwcp.wire.audit import ARCHIVE_ID_BYTES, ArchivePrepared, ArchivePrepareRequest
-from dwcp.wire.constants import VALID_MS
-from dwcp.wire.documents.names import DocumentCreateRequest
-from dwcp.wire.documents.operations import encode_document
-from dwcp.wire.envelope import Rejected
-from dwcp.wire.epoch_chain import records_file
-from dwcp.wire.hello import ServerHello, client_hello
-from dwcp.wire.operations import DocumentRequest, RangeRequest
-from dwcp.wire.records import NO_ADMIN, AdminChange
-from dwcp.wire.signing import ZERO_HASH, Signer
-from dwcp.wire.sites import Approval, Prefix, SiteMember, SitesOrder
-from dwcp_operator.backups.attempt import Attempt, BackupPolicy
-from dwcp_operator.backups.catalog import Catalog
-from dwcp_operator.backups.download import Downloader, NotTakenError, make_permit
-from dwcp_operator.backups.storage import DirectoryStorage
+from dwcp.driver.driver import driver_of
+from dwcp_maintenance.backups.attempt import Attempt, BackupPolicy
+from dwcp_maintenance.backups.catalog import Catalog
+from dwcp_maintenance.backups.download import Downloader, NotTakenError, make_permit
+from dwcp_maintenance.backups.storage import DirectoryStorage
+from dwcp_protocol.cluster.backup import Permit
+from dwcp_protocol.crdt import Document, Rules
+from dwcp_protocol.crdt.authors import EpochAuthors
+from dwcp_protocol.messages.audit import ARCHIVE_ID_BYTES, ArchivePrepared, ArchivePrepareRequest
+from dwcp_protocol.messages.constants import VALID_MS
+from dwcp_protocol.messages.documents.names import DocumentCreateRequest
+from dwcp_protocol.messages.documents.operations import encode_document
+from dwcp_protocol.messages.envelope import Rejected
+from dwcp_protocol.messages.epoch_chain import records_file
+from dwcp_protocol.messages.hello import ServerHello, client_hello
+from dwcp_protocol.messages.operations import DocumentRequest, RangeRequest
+from dwcp_protocol.messages.records import NO_ADMIN, AdminChange
+from dwcp_protocol.messages.signing import ZERO_HASH, Signer
+from dwcp_protocol.messages.sites import Approval, Prefix, SiteMember, SitesOrder
 from dwcp_replica.api import backup
 from dwcp_replica.limits import NodeLimits
-from dwcp_runtime.certificates import TlsFiles
-from dwcp_runtime.wire.backup import Permit
+from dwcp_runtime.identity import Ed25519Verifier
+from dwcp_runtime.net.http import Connector
+from dwcp_runtime.tls.certificates import TlsFiles
+from dwcp_runtime.tls.trust import pinned
 from support.audit import audited
 from support.client.members import signer
 from support.net.raw import transport_of

@@ -8,9 +8,9 @@ from pathlib import Path
 import aiohttp
 import msgspec
 
-from dwcp.net.http import Connector
-from dwcp.net.tls import client_context
-from dwcp.wire.hello import ServerHello, client_hello
+from dwcp_protocol.messages.hello import ServerHello, client_hello
+from dwcp_runtime.net.http import Connector
+from dwcp_runtime.tls.trust import client_context
 from support.replica.harness import Tasks
 from support.wait import until
 

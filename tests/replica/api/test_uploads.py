@@ -13,13 +13,13 @@ import aiohttp
 import msgspec
 import pytest
 
-from dwcp.identity import Ed25519Signer
-from dwcp.net.http import Connector
-from dwcp.net.tls import client_context
-from dwcp.wire.documents.gossip import sign_read_token
-from dwcp.wire.hello import ServerHello, client_hello
+from dwcp_protocol.messages.documents.gossip import sign_read_token
+from dwcp_protocol.messages.hello import ServerHello, client_hello
 from dwcp_replica.limits import NodeLimits
-from dwcp_runtime import listener
+from dwcp_runtime.identity import Ed25519Signer
+from dwcp_runtime.net.http import Connector
+from dwcp_runtime.server import listener
+from dwcp_runtime.tls.trust import client_context
 from support.replica.harness import Tasks
 from support.wait import until
 

@@ -6,11 +6,11 @@ import cProfile
 
 import pytest
 
+from dwcp_protocol.cluster.peer import Append, Appended
+from dwcp_protocol.cluster.state import FetchState, WantedRange
+from dwcp_protocol.cluster.switch import AdminOrder
 from dwcp_replica.consensus.state.epoch_end import ORDERS_MAX
 from dwcp_replica.consensus.state.peers import ANSWER_BURST_BYTES, ANSWER_BYTES_PER_MS
-from dwcp_runtime.wire.peer import Append, Appended
-from dwcp_runtime.wire.state import FetchState, WantedRange
-from dwcp_runtime.wire.switch import AdminOrder
 from support.consensus.conversation import Conversation
 from support.consensus.stateful import Stateful
 

@@ -7,8 +7,10 @@ import cProfile
 import msgspec
 import pytest
 
-from dwcp.wire.chain import EntryHeader
-from dwcp.wire.records import Protocol
+from dwcp_protocol.cluster.log import Entry, batch_digest
+from dwcp_protocol.cluster.peer import Bodies, Prepare, PrePrepare
+from dwcp_protocol.messages.chain import EntryHeader
+from dwcp_protocol.messages.records import Protocol
 from dwcp_replica.consensus.budget import (
     SHARE_BYTES_MAX,
     SMALL_BYTES,
@@ -16,8 +18,6 @@ from dwcp_replica.consensus.budget import (
     BudgetedDict,
     size_of,
 )
-from dwcp_runtime.wire.log import Entry, batch_digest
-from dwcp_runtime.wire.peer import Bodies, Prepare, PrePrepare
 from dwcp_sim.checks.memory import kept_bytes
 from support.consensus.conversation import Conversation
 

@@ -8,12 +8,12 @@ from typing import Final, get_args
 
 import pytest
 
-from dwcp.wire.records import Protocol, Trust
-from dwcp.wire.status import LeaderChangeReason
+from dwcp_protocol.cluster.peer import PreVote
+from dwcp_protocol.messages.records import Protocol, Trust
+from dwcp_protocol.messages.status import LeaderChangeReason
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.consensus.effects import Ready, ViewChangeReason
 from dwcp_replica.node.engine.leader_changes import LeaderChanges
-from dwcp_runtime.wire.peer import PreVote
 from support.consensus.conversation import Conversation
 
 PAGE: Final = Path(__file__).resolve().parents[3] / "docs" / "how-to" / "operations.md"

@@ -6,11 +6,11 @@ from collections.abc import Callable
 
 import pytest
 
-from dwcp.wire.constants import AHEAD_MS, BEHIND_MS, IN_FLIGHT_MAX, INHERITED_MS
-from dwcp.wire.records import Protocol
+from dwcp_protocol.cluster.log import Batch
+from dwcp_protocol.cluster.peer import PrePrepare
+from dwcp_protocol.messages.constants import AHEAD_MS, BEHIND_MS, IN_FLIGHT_MAX, INHERITED_MS
+from dwcp_protocol.messages.records import Protocol
 from dwcp_replica.consensus.state.cluster_clock import CLOSE_MS, ClusterClock
-from dwcp_runtime.wire.log import Batch
-from dwcp_runtime.wire.peer import PrePrepare
 from support.consensus.conversation import WALL_MS, Conversation, core_of
 from support.consensus.scripted_liar import ScriptedLiar
 

@@ -7,11 +7,8 @@ from itertools import combinations
 import msgspec
 import pytest
 
-from dwcp.wire.constants import MAX_FRAME_BYTES
-from dwcp.wire.signing import digest
-from dwcp_replica.consensus.effects import ElectionRecord, Tick
-from dwcp_runtime.wire.log import Batch, ElectionRef
-from dwcp_runtime.wire.peer import (
+from dwcp_protocol.cluster.log import Batch, ElectionRef
+from dwcp_protocol.cluster.peer import (
     Entries,
     Fetch,
     FetchRequests,
@@ -22,6 +19,9 @@ from dwcp_runtime.wire.peer import (
     ViewCertificate,
     encode_message,
 )
+from dwcp_protocol.messages.constants import MAX_FRAME_BYTES
+from dwcp_protocol.messages.signing import digest
+from dwcp_replica.consensus.effects import ElectionRecord, Tick
 from support.consensus.conversation import WALL_MS, Conversation
 from support.consensus.delayed import DelayedConversation
 from support.consensus.scripted_liar import ScriptedLiar

@@ -8,11 +8,11 @@ from random import Random
 
 import pytest
 
+from dwcp_protocol.cluster.peer import Append, PeerMessage
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.effects import TermRecord
 from dwcp_replica.consensus.raft import follower_role
 from dwcp_replica.consensus.replica import Replica
-from dwcp_runtime.wire.peer import Append, PeerMessage
 from dwcp_sim.bugs.bug_hunt import Patches
 from dwcp_sim.bugs.raft_bugs import vote_without_log_check
 from support.consensus.interference import KINDS, SCRIPTS, Interference, raft_changes_leaders

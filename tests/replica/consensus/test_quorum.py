@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from dwcp.wire.quorum import down_max, faults, quorum, size_problem
-from dwcp.wire.records import EpochRecord
+from dwcp_protocol.messages.quorum import down_max, faults, quorum, size_problem
+from dwcp_protocol.messages.records import EpochRecord
 from support.consensus.conversation import Conversation
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp.wire.records import Protocol
+from dwcp_protocol.cluster.log import Entry
+from dwcp_protocol.messages.records import Protocol
 from dwcp_replica.consensus.effects import Applied
-from dwcp_runtime.wire.log import Entry
 from support.consensus.conversation import Conversation
 
 

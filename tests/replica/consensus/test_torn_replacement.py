@@ -7,13 +7,8 @@ from collections.abc import Iterator
 import msgspec
 import pytest
 
-from dwcp.wire.chain import EntryHeader, VoteSig
-from dwcp.wire.envelope import Envelope
-from dwcp.wire.records import Protocol, scope_of
-from dwcp_replica.consensus.effects import EntryRecord
-from dwcp_replica.consensus.log.elections import refs_for
-from dwcp_runtime.wire.log import Batch, Entry, batch_digest
-from dwcp_runtime.wire.peer import (
+from dwcp_protocol.cluster.log import Batch, Entry, batch_digest
+from dwcp_protocol.cluster.peer import (
     Append,
     Entries,
     Prepare,
@@ -21,6 +16,11 @@ from dwcp_runtime.wire.peer import (
     VoteCertificate,
     elect_signing_bytes,
 )
+from dwcp_protocol.messages.chain import EntryHeader, VoteSig
+from dwcp_protocol.messages.envelope import Envelope
+from dwcp_protocol.messages.records import Protocol, scope_of
+from dwcp_replica.consensus.effects import EntryRecord
+from dwcp_replica.consensus.log.elections import refs_for
 from support.consensus.conversation import Conversation
 from support.consensus.messages import signed_again
 

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.status import ModesView, NetworkView, PeerView, StatusView
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.status import ModesView, NetworkView, PeerView, StatusView
 from dwcp_replica.diagnostics.links import delays_ms, links_tree
 from support.store.driver import GENESIS
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from dwcp.crdt import DocumentStore
-from dwcp.wire.documents.operations import SyncMessage
+from dwcp_protocol.cluster.gossip import Digests, Version, Versions, decode_frame
+from dwcp_protocol.crdt import DocumentStore
+from dwcp_protocol.messages.documents.operations import SyncMessage
 from dwcp_replica.documents import Gossip
 from dwcp_replica.documents.catch_up import ASK_MS, DocumentCatchUp
-from dwcp_runtime.wire.gossip import Digests, Version, Versions, decode_frame
 from support.client.documents import write
 from support.crdt.people import document, rules
 

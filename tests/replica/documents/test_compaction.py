@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from dwcp.crdt import Document, Operation, coverage
-from dwcp.wire.constants import FRONTIER_HEADS_MAX
+from dwcp_protocol.crdt import Document, Operation, coverage
+from dwcp_protocol.messages.constants import FRONTIER_HEADS_MAX
 from dwcp_replica.documents import compaction
 from dwcp_replica.documents.compaction import (
     STALLED_ROUNDS,

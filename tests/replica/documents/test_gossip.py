@@ -5,11 +5,11 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from dwcp.crdt import Document, DocumentStore, Operation
-from dwcp.wire.documents.gossip import encode_gossip
-from dwcp.wire.documents.operations import SyncMessage
+from dwcp_protocol.cluster.gossip import decode_frame
+from dwcp_protocol.crdt import Document, DocumentStore, Operation
+from dwcp_protocol.messages.documents.gossip import encode_gossip
+from dwcp_protocol.messages.documents.operations import SyncMessage
 from dwcp_replica.documents import ROUND_MS, Gossip
-from dwcp_runtime.wire.gossip import decode_frame
 from support.crdt.people import document, reused_counters, rules, signers
 from support.gossip.world import World
 from support.replica.mutations import mutated

@@ -8,12 +8,12 @@ from random import Random
 import msgspec
 import pytest
 
-from dwcp.crdt import DocumentStore
-from dwcp.crdt.replication.image_transfer import ImageDownload
-from dwcp.wire.documents.frontiers import image_digest
-from dwcp.wire.documents.gossip import encode_gossip
+from dwcp_protocol.cluster.gossip import GossipMessage, decode_frame
+from dwcp_protocol.crdt import DocumentStore
+from dwcp_protocol.crdt.replication.image_transfer import ImageDownload
+from dwcp_protocol.messages.documents.frontiers import image_digest
+from dwcp_protocol.messages.documents.gossip import encode_gossip
 from dwcp_replica.documents import ROUND_MS, Gossip
-from dwcp_runtime.wire.gossip import GossipMessage, decode_frame
 from support.crdt.people import decode_sync_message, document, rules, signers
 from support.factor import scaled
 from support.gossip.world import World

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp.crdt import Document
-from dwcp.wire.documents.gossip import Heads, Push
-from dwcp.wire.documents.operations import SyncMessage
+from dwcp_protocol.crdt import Document
+from dwcp_protocol.messages.documents.gossip import Heads, Push
+from dwcp_protocol.messages.documents.operations import SyncMessage
 from dwcp_replica.documents import ROUND_MS
 from support.client.documents import write
 from support.crdt.people import document

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from dwcp.crdt import DocumentStore, Operation, Rules
-from dwcp.crdt.authors import EpochAuthors
-from dwcp.wire.documents.operations import Discard, Make, Remove
-from dwcp.wire.documents.strategies import DocumentSettings, StrategiesSetRequest
+from dwcp_protocol.crdt import DocumentStore, Operation, Rules
+from dwcp_protocol.crdt.authors import EpochAuthors
+from dwcp_protocol.messages.documents.operations import Discard, Make, Remove
+from dwcp_protocol.messages.documents.strategies import DocumentSettings, StrategiesSetRequest
 from dwcp_replica.documents.quotas import Quotas
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_sim.world.memory_records import MemoryRecords

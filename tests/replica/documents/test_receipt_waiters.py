@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp.crdt import DocumentStore
-from dwcp.wire.documents.gossip import CLAIMS_MAX, Claim
-from dwcp.wire.documents.operations import Receipt
+from dwcp_protocol.cluster.gossip import Receipts, decode_frame
+from dwcp_protocol.crdt import DocumentStore
+from dwcp_protocol.messages.documents.gossip import CLAIMS_MAX, Claim
+from dwcp_protocol.messages.documents.operations import Receipt
 from dwcp_replica.documents import Gossip
 from dwcp_replica.documents.gossip import CLIENTS
 from dwcp_replica.documents.receipt_waiters import WAITING_MAX, ReceiptWaiters
-from dwcp_runtime.wire.gossip import Receipts, decode_frame
 from support.crdt.people import rules
 
 CLIENT = CLIENTS + 1

@@ -8,17 +8,17 @@ from pathlib import Path
 
 import pytest
 
-from dwcp.crdt import DocumentStore, Operation, document_of
-from dwcp.crdt.image import bytes_by_payer
-from dwcp.wire.documents.frontiers import Frontier
-from dwcp.wire.documents.operations import SyncMessage
-from dwcp.wire.records import EpochRecord
+from dwcp_protocol.cluster.gossip import decode_frame
+from dwcp_protocol.crdt import DocumentStore, Operation, document_of
+from dwcp_protocol.crdt.image import bytes_by_payer
+from dwcp_protocol.messages.documents.frontiers import Frontier
+from dwcp_protocol.messages.documents.operations import SyncMessage
+from dwcp_protocol.messages.records import EpochRecord
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.documents.gossip import CLIENTS
 from dwcp_replica.documents.site_quotas import SiteQuotas
 from dwcp_replica.limits import NodeLimits
 from dwcp_replica.node.documents.member_documents import MemberDocuments
-from dwcp_runtime.wire.gossip import decode_frame
 from support.client.members import Members
 from support.crdt.histories import history, merged
 from support.crdt.sites import SITES, edits, key, unchecked, with_sites

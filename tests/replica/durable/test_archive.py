@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from dwcp.wire.chain import EntryHeader
-from dwcp.wire.status import EvidenceView
+from dwcp_protocol.messages.chain import EntryHeader
+from dwcp_protocol.messages.status import EvidenceView
 from dwcp_replica.consensus.effects import EntryRecord
 from dwcp_replica.durable import proofs
 from dwcp_replica.durable.archive import Archive

@@ -14,9 +14,8 @@ import msgspec
 import pytest
 from cryptography import x509
 
-from dwcp.identity import Ed25519Signer
-from dwcp.wire.constants import CLUSTER_VERSION
-from dwcp.wire.records import SignedGenesis
+from dwcp_protocol.messages.constants import CLUSTER_VERSION
+from dwcp_protocol.messages.records import SignedGenesis
 from dwcp_replica.durable.datadir import DataDirectory
 from dwcp_replica.durable.faults import (
     DirectoryLocked,
@@ -26,6 +25,7 @@ from dwcp_replica.durable.faults import (
     LostIdentity,
     MissingDirectory,
 )
+from dwcp_runtime.identity import Ed25519Signer
 from support.durable.logs import flip_bit
 from support.store.driver import GENESIS, make_genesis
 

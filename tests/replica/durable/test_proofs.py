@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from dwcp.wire.status import FORGED_ANSWER, EvidenceView
+from dwcp_protocol.messages.status import FORGED_ANSWER, EvidenceView
 from dwcp_replica.durable.proofs import ProofArchive
 
 

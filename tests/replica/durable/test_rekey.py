@@ -9,10 +9,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from dwcp.identity import Ed25519Signer
 from dwcp_replica.durable.datadir import DataDirectory
 from dwcp_replica.durable.faults import RemovedMember
 from dwcp_replica.durable.rekey import KEY, MEMBER, NEXT, OLD, MemberFile, write_member
+from dwcp_runtime.identity import Ed25519Signer
 
 
 def opened(path: Path) -> DataDirectory:

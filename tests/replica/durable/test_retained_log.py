@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from dwcp.wire.chain import EntryHeader
-from dwcp.wire.epoch_chain import CertifiedRecord
+from dwcp_protocol.cluster.log import Entry
+from dwcp_protocol.messages.chain import EntryHeader
+from dwcp_protocol.messages.epoch_chain import CertifiedRecord
 from dwcp_replica.consensus.effects import EntryRecord, EpochBegun
 from dwcp_replica.durable.retained_log import RetainedLog
-from dwcp_runtime.wire.log import Entry
 from support.client.epochs import Epochs
 from support.durable.logs import open_wal
 

@@ -17,7 +17,6 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from dwcp import system
 from dwcp_replica.consensus.effects import EnteredRecord, Record
 from dwcp_replica.durable.faults import DiskFailure, DiskFull, ForeignDirectory, LogDamaged
 from dwcp_replica.durable.recovery import STATE, SYNC_FAILED
@@ -31,6 +30,7 @@ from dwcp_replica.durable.segment import (
 )
 from dwcp_replica.durable.sync_mark import SYNC_MARK
 from dwcp_replica.durable.wal import WRITE_BYTES, Wal
+from dwcp_runtime import system
 from support.durable.logs import (
     ENTERED,
     entry_record,

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from dwcp.limits import transfer_ms
-from dwcp.limits.channel import (
+from dwcp_protocol.limits import transfer_ms
+from dwcp_protocol.limits.channel import (
     PART,
     PART_BYTES,
     PAUSE_MS_MAX,
@@ -16,8 +16,8 @@ from dwcp.limits.channel import (
     Channel,
     ClientChannel,
 )
-from dwcp.wire.constants import MAX_FRAME_BYTES
-from dwcp.wire.records import Protocol
+from dwcp_protocol.messages.constants import MAX_FRAME_BYTES
+from dwcp_protocol.messages.records import Protocol
 from support.replica.slow_links import measure
 
 LARGE = b"large" * 100_000

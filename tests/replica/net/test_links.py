@@ -12,14 +12,8 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from dwcp.identity import Ed25519Signer, Ed25519Verifier
-from dwcp.wire.records import Member, ModePolicy, Settings
-from dwcp_replica.consensus.modes.meter import TcpSample
-from dwcp_replica.consensus.modes.reach import Link
-from dwcp_replica.net import links
-from dwcp_replica.net.links import LinkMonitor
-from dwcp_runtime.wire.gossip import decode_frame
-from dwcp_runtime.wire.links import (
+from dwcp_protocol.cluster.gossip import decode_frame
+from dwcp_protocol.cluster.links import (
     NONCE_BYTES,
     PROBE_BYTES_MAX,
     Ping,
@@ -27,6 +21,12 @@ from dwcp_runtime.wire.links import (
     encode_link_message,
     pong_signing_bytes,
 )
+from dwcp_protocol.messages.records import Member, ModePolicy, Settings
+from dwcp_replica.consensus.modes.meter import TcpSample
+from dwcp_replica.consensus.modes.reach import Link
+from dwcp_replica.net import links
+from dwcp_replica.net.links import LinkMonitor
+from dwcp_runtime.identity import Ed25519Signer, Ed25519Verifier
 from support.net.cluster import TransportCounts
 from support.replica.harness import QUICK, Tasks
 from support.wait import until

@@ -14,13 +14,12 @@ import aiohttp
 import msgspec
 import pytest
 
-from dwcp.identity import Ed25519Signer, Ed25519Verifier
-from dwcp.limits import Allowance
-from dwcp.limits.channel import PART, PART_BYTES
-from dwcp.net.http import open_session
-from dwcp.net.tls import client_context
-from dwcp.wire.constants import MAX_FRAME_BYTES
-from dwcp.wire.documents.operations import SyncMessage
+from dwcp_protocol.cluster.links import Ping
+from dwcp_protocol.cluster.peer import Bodies, Status, encode_message
+from dwcp_protocol.limits import Allowance
+from dwcp_protocol.limits.channel import PART, PART_BYTES
+from dwcp_protocol.messages.constants import MAX_FRAME_BYTES
+from dwcp_protocol.messages.documents.operations import SyncMessage
 from dwcp_replica.net import dialer as dialing
 from dwcp_replica.net.hello import (
     PEER_PATH,
@@ -29,8 +28,9 @@ from dwcp_replica.net.hello import (
     check,
 )
 from dwcp_replica.net.throttle import PAUSE_MS_MAX, Throttle
-from dwcp_runtime.wire.links import Ping
-from dwcp_runtime.wire.peer import Bodies, Status, encode_message
+from dwcp_runtime.identity import Ed25519Signer, Ed25519Verifier
+from dwcp_runtime.net.http import open_session
+from dwcp_runtime.tls.trust import client_context
 from support.net.cluster import Dialing, Listener, Pair, make_keys
 from support.wait import until
 
@@ -320,7 +320,7 @@ async def test_the_newer_connection_of_a_member_replaces_the_older(pair: Pair) -
 async def test_the_oldest_frames_for_a_peer_that_does_not_read_are_dropped(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dwcp.limits.channel.QUEUE_FRAMES_MAX", 8)
+    monkeypatch.setattr("dwcp_protocol.limits.channel.QUEUE_FRAMES_MAX", 8)
     async with pair.listener() as listener, Dialing(pair.client) as dialer:
         await until(lambda: dialer.dialer.connected(0), what="connected")
         listener.gate.clear()

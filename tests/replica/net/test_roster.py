@@ -6,10 +6,10 @@ import dataclasses
 
 import msgspec
 
-from dwcp.wire.epoch_chain import RecordsPage
+from dwcp_protocol.cluster.epochs import FetchHistory
+from dwcp_protocol.messages.epoch_chain import RecordsPage
 from dwcp_replica.net.hello import LocalMember
 from dwcp_replica.net.roster import Roster
-from dwcp_runtime.wire.epochs import FetchHistory
 from support.client.members import Members, signer
 
 replace = msgspec.structs.replace

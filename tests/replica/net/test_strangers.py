@@ -10,11 +10,11 @@ import aiohttp
 import pytest
 from websockets.frames import Frame, Opcode
 
-from dwcp.net.http import Connector, open_session
-from dwcp.net.tls import client_context
 from dwcp_replica.net.hello import PEER_PATH
-from dwcp_runtime import listener as ports
-from dwcp_runtime.frame_socket import HELLO_BYTES_MAX
+from dwcp_runtime.net.http import Connector, open_session
+from dwcp_runtime.server import listener as ports
+from dwcp_runtime.server.frame_socket import HELLO_BYTES_MAX
+from dwcp_runtime.tls.trust import client_context
 from support.net.cluster import Dialing, Pair
 from support.net.raw import transport_of
 from support.wait import until

@@ -7,12 +7,19 @@ from collections.abc import Callable
 import pytest
 from msgspec.structs import replace
 
-from dwcp.limits import Allowance
-from dwcp.wire.records import Protocol
+from dwcp_protocol.cluster.peer import (
+    Fetch,
+    Forward,
+    PeerMessage,
+    Prepare,
+    PrePrepare,
+    encode_message,
+)
+from dwcp_protocol.limits import Allowance
+from dwcp_protocol.messages.records import Protocol
 from dwcp_replica.consensus.effects import FromPeer, Input, MessageRefused, Ready, Submit
 from dwcp_replica.net import throttle
 from dwcp_replica.net.throttle import BURST_S, FORGERY_FACTOR, SHARE, Throttle
-from dwcp_runtime.wire.peer import Fetch, Forward, PeerMessage, Prepare, PrePrepare, encode_message
 from support.consensus.conversation import Conversation
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from dwcp import Client
-from dwcp.wire.records import Protocol, Settings
+from dwcp_protocol.messages.records import Protocol, Settings
 from support.consensus.conversation import core_of
 from support.replica.harness import Tasks
 from support.wait import until

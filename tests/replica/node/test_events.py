@@ -8,15 +8,15 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from dwcp import system
-from dwcp.wire.epoch_chain import CertifiedRecord
-from dwcp.wire.records import Member
+from dwcp_protocol.messages.epoch_chain import CertifiedRecord
+from dwcp_protocol.messages.records import Member
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.consensus.effects import Retired
 from dwcp_replica.durable.datadir import DataDirectory
 from dwcp_replica.limits import NodeLimits
 from dwcp_replica.node.running_replica import RunningReplica
 from dwcp_replica.node.startup import recover
+from dwcp_runtime import system
 from support.consensus.conversation import manager_of
 from support.durable.descriptors import is_below
 from support.replica.config import config_at

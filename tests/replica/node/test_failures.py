@@ -12,13 +12,13 @@ from typing import Any
 import pytest
 
 from dwcp import Client, errors
-from dwcp.trusted_history import TrustedHistory
-from dwcp.wire.codes import Code
-from dwcp.wire.envelope import BusyReply, decode_results
-from dwcp.wire.operations import PutResponse, RangeRequest
-from dwcp.wire.records import Settings
-from dwcp_operator.backups.replay import Replay
-from dwcp_operator.backups.volumes import Volumes
+from dwcp_maintenance.backups.replay import Replay
+from dwcp_maintenance.backups.volumes import Volumes
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.envelope import BusyReply, decode_results
+from dwcp_protocol.messages.operations import PutResponse, RangeRequest
+from dwcp_protocol.messages.records import Settings
+from dwcp_protocol.trusted_history import TrustedHistory
 from dwcp_replica.node.running_replica import RunningReplica
 from dwcp_replica.store import failures
 from dwcp_replica.store.backup.errors import BackupFaultError

@@ -19,7 +19,7 @@ import psutil
 import pytest
 
 from dwcp.client import Client
-from dwcp.wire.records import Protocol, Settings
+from dwcp_protocol.messages.records import Protocol, Settings
 from support.factor import scaled
 from support.replica.harness import Http, Operator, Processes
 from support.speed import record_speed

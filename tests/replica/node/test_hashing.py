@@ -20,7 +20,7 @@ import pytest
 from nacl.bindings import crypto_sign, crypto_sign_open
 
 from dwcp import Client
-from dwcp.wire.records import Protocol
+from dwcp_protocol.messages.records import Protocol
 from dwcp_replica.node.process import ReplicaProcess
 from support.replica.harness import PATIENT, Place, Tasks
 from support.wait import until

@@ -5,10 +5,10 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from dwcp_protocol.cluster.peer import Status
 from dwcp_replica.consensus.effects import Tick
 from dwcp_replica.consensus.status import EngineStatus
 from dwcp_replica.node.health import PATIENCE_TIMEOUTS, SILENT_MS_MAX, Contact, illness, suspicion
-from dwcp_runtime.wire.peer import Status
 from support.consensus.conversation import Conversation
 
 STATUS = Status(epoch=0, view=1, active=True, last=1, prepared=1, final=1, stable=0)

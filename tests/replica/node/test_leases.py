@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from dwcp.wire.records import Protocol
+from dwcp_protocol.messages.records import Protocol
 from support.replica.lease_liars import measure
 
 

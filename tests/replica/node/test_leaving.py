@@ -8,7 +8,7 @@ import msgspec
 import pytest
 from aiohttp import WSCloseCode
 
-from dwcp.wire.hello import ServerHello, client_hello
+from dwcp_protocol.messages.hello import ServerHello, client_hello
 from support.replica.harness import Tasks
 
 

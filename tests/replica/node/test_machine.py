@@ -11,14 +11,14 @@ import pytest
 from msgspec.structs import replace
 
 from dwcp import Client, Refused
-from dwcp.trusted_history import TrustedHistory
-from dwcp.wire.operations import Command
-from dwcp.wire.records import MachineSetting, Settings
-from dwcp_operator.backups.errors import BackupError
-from dwcp_operator.backups.replay import Replay
-from dwcp_operator.backups.volumes import Volumes
+from dwcp_maintenance.backups.errors import BackupError
+from dwcp_maintenance.backups.replay import Replay
+from dwcp_maintenance.backups.volumes import Volumes
+from dwcp_protocol.cluster.backup import framed, parts_of
+from dwcp_protocol.messages.operations import Command
+from dwcp_protocol.messages.records import MachineSetting, Settings
+from dwcp_protocol.trusted_history import TrustedHistory
 from dwcp_replica.node.config import EXIT_MACHINE
-from dwcp_runtime.wire.backup import framed, parts_of
 from support.replica.backups import from_backup, take
 from support.replica.harness import PATIENT, Http, Operator, Place, Processes, RawClient, Tasks
 from support.replica.membership import catch_up, reach

@@ -13,18 +13,18 @@ import msgspec
 import pytest
 
 from dwcp import Client
-from dwcp.driver import driver_of
-from dwcp.identity import Ed25519Signer
-from dwcp.watch import Watch
-from dwcp.wire.envelope import BusyReply
-from dwcp.wire.epoch_chain import Invitation, RecordChain, sign_anchor
-from dwcp.wire.operations import RangeRequest
-from dwcp.wire.records import Member
-from dwcp.wire.watch import LAST, Pull
-from dwcp_operator.admin.epochs import fetch_chain
+from dwcp.api.watch import Watch
+from dwcp.driver.driver import driver_of
+from dwcp_maintenance.admin.epochs import fetch_chain
+from dwcp_protocol.cluster.admin_orders import invitation
+from dwcp_protocol.cluster.epochs import EpochReady, FetchHistory
+from dwcp_protocol.messages.envelope import BusyReply
+from dwcp_protocol.messages.epoch_chain import Invitation, RecordChain, sign_anchor
+from dwcp_protocol.messages.operations import RangeRequest
+from dwcp_protocol.messages.records import Member
+from dwcp_protocol.messages.watch import LAST, Pull
 from dwcp_replica.consensus.effects import Outbound
-from dwcp_runtime.wire.admin_orders import invitation
-from dwcp_runtime.wire.epochs import EpochReady, FetchHistory
+from dwcp_runtime.identity import Ed25519Signer
 from support.client.inside import missing_confirmations
 from support.replica.harness import Answer, Http, Place, RawClient, Tasks
 from support.replica.membership import catch_up, reach, swap

@@ -9,8 +9,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from dwcp.wire.records import ModePolicy, Protocol, Settings
-from dwcp.wire.reports import NetworkReport
+from dwcp_protocol.messages.records import ModePolicy, Protocol, Settings
+from dwcp_protocol.messages.reports import NetworkReport
 from dwcp_replica.consensus.effects import Alarm
 from dwcp_replica.consensus.modes.decide import Mode, fell_back, mode_in_force
 from dwcp_replica.node import mode_agent

@@ -11,10 +11,10 @@ import msgspec
 import pytest
 
 from dwcp import Client
-from dwcp.driver import driver_of
-from dwcp.wire.envelope import Envelope, Reply, decode_body, reply_signing_bytes
-from dwcp.wire.operations import OpenSession, PutResponse, SessionOpened
-from dwcp.wire.records import EpochRecord, scope_of
+from dwcp.driver.driver import driver_of
+from dwcp_protocol.messages.envelope import Envelope, Reply, decode_body, reply_signing_bytes
+from dwcp_protocol.messages.operations import OpenSession, PutResponse, SessionOpened
+from dwcp_protocol.messages.records import EpochRecord, scope_of
 from support.replica.harness import PATIENT, Tasks
 from support.replica.membership import catch_up, reach, swap
 from support.wait import until

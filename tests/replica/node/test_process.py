@@ -16,9 +16,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from dwcp.wire.envelope import Reply
-from dwcp.wire.operations import RangeRequest, RangeResponse
-from dwcp.wire.records import Settings
+from dwcp_protocol.messages.envelope import Reply
+from dwcp_protocol.messages.operations import RangeRequest, RangeResponse
+from dwcp_protocol.messages.records import Settings
 from dwcp_replica.durable.segment import SegmentHeader, encode_record, scan_segment
 from support.replica.harness import PATIENT, Http, Operator, Place, Processes, RawClient
 from support.speed import record_speed

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from dwcp.identity import Ed25519Verifier
-from dwcp.wire.committed_reply import Committed, proves
-from dwcp.wire.envelope import Reply
-from dwcp.wire.records import Trust, scope_of
+from dwcp_protocol.messages.committed_reply import Committed, proves
+from dwcp_protocol.messages.envelope import Reply
+from dwcp_protocol.messages.records import Trust, scope_of
+from dwcp_runtime.identity import Ed25519Verifier
 from support.replica.harness import PATIENT, Tasks
 
 

@@ -3,13 +3,13 @@
 from contextlib import closing
 from pathlib import Path
 
-from dwcp.identity import Ed25519Verifier
-from dwcp.trusted_history import TrustedHistory
-from dwcp.wire.records import SignedGenesis
+from dwcp_protocol.messages.records import SignedGenesis
+from dwcp_protocol.trusted_history import TrustedHistory
 from dwcp_replica.durable.datadir import DataDirectory
 from dwcp_replica.node.config import NodeConfig
 from dwcp_replica.node.restore_backup import restore
 from dwcp_replica.store.backup.state import Importer
+from dwcp_runtime.identity import Ed25519Verifier
 from dwcp_runtime.progress import Progress
 from dwcp_sim.world.memory_records import MemoryRecords
 from support.backups.ledger import Ledger, save

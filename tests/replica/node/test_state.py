@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from dwcp.wire.operations import RangeRequest, RangeResponse
-from dwcp.wire.records import Settings
+from dwcp_protocol.messages.operations import RangeRequest, RangeResponse
+from dwcp_protocol.messages.records import Settings
 from dwcp_replica.limits import NodeLimits
 from support.durable.logs import read_archive
 from support.replica.harness import Place, RawClient, Tasks
@@ -105,7 +105,7 @@ async def test_a_member_that_was_away_fetches_the_state(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # If its peers still have every message in their queues, it may catch up without a transfer.
-    monkeypatch.setattr("dwcp.limits.channel.QUEUE_FRAMES_MAX", 16)
+    monkeypatch.setattr("dwcp_protocol.limits.channel.QUEUE_FRAMES_MAX", 16)
     async with Tasks(tmp_path) as cluster:
         client = await cluster.bootstrap()
         away = cluster.places[3]
@@ -155,7 +155,7 @@ async def test_a_lost_state_is_fetched_while_a_source_lies(tmp_path: Path) -> No
 async def test_a_member_reports_its_progress_until_it_has_the_state(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_lost: bool, task: str
 ) -> None:
-    monkeypatch.setattr("dwcp.limits.channel.QUEUE_FRAMES_MAX", 16)
+    monkeypatch.setattr("dwcp_protocol.limits.channel.QUEUE_FRAMES_MAX", 16)
     async with Tasks(tmp_path, log_bytes=LOG_BYTES) as cluster:
         client = await cluster.bootstrap()
         away = cluster.places[3]
@@ -185,7 +185,7 @@ async def test_a_member_reports_its_progress_through_a_backlog(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As after a long copy of the state, the entries were not in its log when it started."""
-    monkeypatch.setattr("dwcp.limits.channel.QUEUE_FRAMES_MAX", 16)
+    monkeypatch.setattr("dwcp_protocol.limits.channel.QUEUE_FRAMES_MAX", 16)
     monkeypatch.setattr("dwcp_replica.node.readiness.USUAL_BACKLOG_MAX", 5)
     async with Tasks(tmp_path, limits=NodeLimits(execute_s_max=0)) as cluster:
         # With a checkpoint among the entries, the member could copy the state instead.

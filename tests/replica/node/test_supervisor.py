@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from prometheus_client import CollectorRegistry, Counter
 
-from dwcp.wire.records import ModePolicy
+from dwcp_protocol.messages.records import ModePolicy
 from dwcp_replica.consensus.background import PARTS, Restarts
 from dwcp_replica.durable.faults import DiskFailure
 from dwcp_replica.net.links import LinkMonitor

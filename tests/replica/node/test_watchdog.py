@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from dwcp.machine import Moment
-from dwcp.wire.operations import DeleteRangeRequest, DeleteRangeResponse, PutRequest
+from dwcp_protocol.cluster.log import Batch
+from dwcp_protocol.machine import Moment
+from dwcp_protocol.messages.operations import DeleteRangeRequest, DeleteRangeResponse, PutRequest
 from dwcp_replica.durable.lmdb_records import LmdbRecords
 from dwcp_replica.node.watchdog import READS_MAX, STUCK_S, Watchdog
 from dwcp_replica.store.store import Store
-from dwcp_runtime.wire.log import Batch
 from support.store.driver import GENESIS, NOW_MS, envelope, open_envelope, results_of
 from support.store.failing import Log
 

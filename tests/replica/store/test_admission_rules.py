@@ -5,11 +5,11 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from dwcp.wire.envelope import Envelope, EnvelopeBody
-from dwcp.wire.operations import LeaseKeepAliveRequest, Operation, PutRequest
-from dwcp.wire.records import ClientIdentity
-from dwcp.wire.reports import NetworkReport
-from dwcp.wire.rights import ALL_RIGHTS
+from dwcp_protocol.messages.envelope import Envelope, EnvelopeBody
+from dwcp_protocol.messages.operations import LeaseKeepAliveRequest, Operation, PutRequest
+from dwcp_protocol.messages.records import ClientIdentity
+from dwcp_protocol.messages.reports import NetworkReport
+from dwcp_protocol.messages.rights import ALL_RIGHTS
 from dwcp_replica.consensus.log.request_pool import PENDING_MAX, RequestPool
 from dwcp_replica.store.admission_rules import SPARE_PLACES, AdmissionRules, Verdict
 from dwcp_replica.store.refusals import Refusal

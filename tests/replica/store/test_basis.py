@@ -10,12 +10,12 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from dwcp.wire.envelope import Envelope
-from dwcp.wire.operations import Command, PutRequest, RangeRequest
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.signing import digest
+from dwcp_protocol.cluster.log import Batch
+from dwcp_protocol.messages.envelope import Envelope
+from dwcp_protocol.messages.operations import Command, PutRequest, RangeRequest
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.signing import digest
 from dwcp_replica.store.store import Outcome, Store
-from dwcp_runtime.wire.log import Batch
 from dwcp_sim.world.memory_records import MemoryRecords
 from support.store.driver import ALICE, GENESIS, NOW_MS, envelope, open_envelope
 from support.store.failing import Flaky, fail_to_put

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from dwcp.wire.operations import Command, PutRequest
-from dwcp.wire.records import MachineSetting, ModePolicy
-from dwcp.wire.status import Divergence
+from dwcp_protocol.cluster.log import Batch
+from dwcp_protocol.cluster.state_samples import StateSample, StateSamples
+from dwcp_protocol.messages.operations import Command, PutRequest
+from dwcp_protocol.messages.records import MachineSetting, ModePolicy
+from dwcp_protocol.messages.status import Divergence
 from dwcp_replica.store.comparison import REPEAT_EVERY_POLLS, SAMPLE_EVERY_MS, StateComparison
-from dwcp_runtime.wire.log import Batch
-from dwcp_runtime.wire.state_samples import StateSample, StateSamples
 from support.store import unsteady
 from support.store.driver import GENESIS
 from support.store.failing import Log

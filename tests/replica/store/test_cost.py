@@ -11,10 +11,11 @@ from typing import Any
 import msgspec
 import pytest
 
-from dwcp.wire.accounts import AccountsGetRequest, AccountsSetRequest
-from dwcp.wire.constants import CLIENT_PREFIXES_MAX, MAX_KEY_BYTES
-from dwcp.wire.envelope import Envelope, EnvelopeBody, decode_results
-from dwcp.wire.operations import (
+from dwcp_protocol.cluster.log import Batch
+from dwcp_protocol.messages.accounts import AccountsGetRequest, AccountsSetRequest
+from dwcp_protocol.messages.constants import CLIENT_PREFIXES_MAX, MAX_KEY_BYTES
+from dwcp_protocol.messages.envelope import Envelope, EnvelopeBody, decode_results
+from dwcp_protocol.messages.operations import (
     Compare,
     Deferred,
     DeleteRangeRequest,
@@ -30,15 +31,14 @@ from dwcp.wire.operations import (
     TxnRequest,
     TxnResponse,
 )
-from dwcp.wire.rights import ClientRights
-from dwcp.wire.watch import LAST, Pull
+from dwcp_protocol.messages.rights import ClientRights
+from dwcp_protocol.messages.watch import LAST, Pull
 from dwcp_replica.durable.lmdb_records import LmdbRecords
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.kv.limits import KeyLimits
 from dwcp_replica.store.kv.watch_events import read_page, trimmed
 from dwcp_replica.store.store import Store, StoreLimits
-from dwcp_runtime.wire.log import Batch
 from dwcp_sim.world.memory_records import MemoryRecords
 from support.consensus.conversation import Conversation
 from support.store.driver import ALICE, BOB, GENESIS, Driver, results_of

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from dwcp.wire.codes import Code
-from dwcp.wire.operations import (
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.operations import (
     CompactionRequest,
     CompactionResponse,
     Compare,
@@ -37,7 +37,7 @@ from dwcp.wire.operations import (
     TxnRequest,
     TxnResponse,
 )
-from dwcp.wire.watch import LAST, Pull, WatchEvent, watched
+from dwcp_protocol.messages.watch import LAST, Pull, WatchEvent, watched
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.kv.watch_events import read_page
 from dwcp_sim.world.memory_records import MemoryRecords

@@ -22,7 +22,8 @@ pytestmark = pytest.mark.timeout(600)
 
 PROJECT = Path(__file__).resolve().parents[3]
 PATHS = [
-    str(PROJECT / name) for name in ("client", "runtime", "replica", "tests/packages", "tests")
+    str(PROJECT / name)
+    for name in ("protocol", "client", "runtime", "replica", "tests/packages", "tests")
 ]
 
 

@@ -13,8 +13,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from dwcp.wire.envelope import Envelope, EnvelopeBody, decode_results
-from dwcp.wire.operations import (
+from dwcp_protocol.messages.envelope import Envelope, EnvelopeBody, decode_results
+from dwcp_protocol.messages.operations import (
     Command,
     EnvelopeFailure,
     HandOverRequest,

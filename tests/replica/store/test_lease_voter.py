@@ -8,10 +8,11 @@ from dataclasses import replace
 import pytest
 from msgspec import structs
 
-from dwcp.identity import Ed25519Signer, Ed25519Verifier
-from dwcp.wire.constants import RENEWALS_PER_VOTE
-from dwcp.wire.envelope import Envelope
-from dwcp.wire.operations import (
+from dwcp_protocol.cluster.log import Batch
+from dwcp_protocol.cluster.peer import Forward
+from dwcp_protocol.messages.constants import RENEWALS_PER_VOTE
+from dwcp_protocol.messages.envelope import Envelope
+from dwcp_protocol.messages.operations import (
     LeaseGrantRequest,
     LeaseKeepAliveRequest,
     LeaseRevokeRequest,
@@ -19,14 +20,13 @@ from dwcp.wire.operations import (
     LeaseTimeToLiveResponse,
     PutRequest,
 )
-from dwcp.wire.records import Protocol
+from dwcp_protocol.messages.records import Protocol
 from dwcp_replica.consensus.replica import Replica
 from dwcp_replica.store.kv.limits import KeyLimits
 from dwcp_replica.store.lease_voter import GIVE_UP_MS, IDLE_MS, POLL_MS, LeaseVoter
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.store import Store
-from dwcp_runtime.wire.log import Batch
-from dwcp_runtime.wire.peer import Forward
+from dwcp_runtime.identity import Ed25519Signer, Ed25519Verifier
 from dwcp_sim.bugs.bug_hunt import Setting
 from dwcp_sim.clients.leases import IDS, TTL_S, VOTE_CENSOR
 from dwcp_sim.run import Simulation

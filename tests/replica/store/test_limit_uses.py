@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from dwcp.wire.accounts import AccountsSetRequest
-from dwcp.wire.constants import ACCOUNTS_BYTES_MAX, QUOTA_BYTES_PER_DOCUMENT
-from dwcp.wire.documents.names import DocumentCreateRequest
-from dwcp.wire.operations import Failure, LeaseGrantRequest, PutRequest, SessionOpened
-from dwcp.wire.sites import Prefix
 from dwcp_operator.resource.store import USED_UP_PERCENT
+from dwcp_protocol.messages.accounts import AccountsSetRequest
+from dwcp_protocol.messages.constants import ACCOUNTS_BYTES_MAX, QUOTA_BYTES_PER_DOCUMENT
+from dwcp_protocol.messages.documents.names import DocumentCreateRequest
+from dwcp_protocol.messages.operations import Failure, LeaseGrantRequest, PutRequest, SessionOpened
+from dwcp_protocol.messages.sites import Prefix
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.limits import KeyLimits
 from dwcp_replica.store.limits import StoreLimits

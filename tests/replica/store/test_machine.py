@@ -12,13 +12,19 @@ from unittest.mock import ANY
 import pytest
 from msgspec.structs import replace
 
-from dwcp.machine import CommandRefusedError, Machine, Moment
-from dwcp.wire.codes import Code
-from dwcp.wire.envelope import decode_body
-from dwcp.wire.operations import Command, CommandResult, Failure, PutRequest, PutResponse
-from dwcp.wire.reasons import Reason
-from dwcp.wire.records import MachineSetting, Settings, settings_change_problem
-from dwcp.wire.rights import ClientRights
+from dwcp_protocol.machine import CommandRefusedError, Machine, Moment
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.envelope import decode_body
+from dwcp_protocol.messages.operations import (
+    Command,
+    CommandResult,
+    Failure,
+    PutRequest,
+    PutResponse,
+)
+from dwcp_protocol.messages.reasons import Reason
+from dwcp_protocol.messages.records import MachineSetting, Settings, settings_change_problem
+from dwcp_protocol.messages.rights import ClientRights
 from dwcp_replica.node.results_file import ResultsFile
 from dwcp_replica.store import failures
 from dwcp_replica.store.failed_steps import MachineError

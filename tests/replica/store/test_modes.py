@@ -8,24 +8,29 @@ from random import Random
 import msgspec
 import pytest
 
-from dwcp.wire.constants import HAND_OVER_GAP_MS_MIN, REPORTS_LIVE
-from dwcp.wire.envelope import Envelope, EnvelopeBody
-from dwcp.wire.operations import (
+from dwcp_operator.resource.manifest import load_manifest
+from dwcp_protocol.cluster.log import Batch
+from dwcp_protocol.messages.constants import HAND_OVER_GAP_MS_MIN, REPORTS_LIVE
+from dwcp_protocol.messages.envelope import Envelope, EnvelopeBody
+from dwcp_protocol.messages.operations import (
     EnvelopeFailure,
     Failure,
     PutRequest,
 )
-from dwcp.wire.quorum import faults
-from dwcp.wire.reasons import Reason
-from dwcp.wire.records import Member, ModePolicy, Settings
-from dwcp.wire.reports import HandOverRequest, HandOverResponse, NetworkReport, NetworkReported
-from dwcp_operator.resource.manifest import load_manifest
+from dwcp_protocol.messages.quorum import faults
+from dwcp_protocol.messages.reasons import Reason
+from dwcp_protocol.messages.records import Member, ModePolicy, Settings
+from dwcp_protocol.messages.reports import (
+    HandOverRequest,
+    HandOverResponse,
+    NetworkReport,
+    NetworkReported,
+)
 from dwcp_replica.consensus.epochs.protocol_choice import Preference
 from dwcp_replica.store import failures
 from dwcp_replica.store.modes import WantedLeader
 from dwcp_replica.store.refusals import RefusalReason
 from dwcp_replica.store.store import Store
-from dwcp_runtime.wire.log import Batch
 from dwcp_sim.world.memory_records import MemoryRecords
 from support.client_changes import read_write, with_client
 from support.store.driver import ALICE, BOB, NOW_MS

@@ -11,10 +11,10 @@ from typing import get_args
 import pytest
 from msgspec import msgpack
 
-from dwcp.wire.audit import Detail
-from dwcp.wire.constants import CLUSTER_VERSION, CLUSTER_VERSION_MIN
-from dwcp.wire.operations import Operation, Result
-from dwcp.wire.reasons import ADMISSION_ONLY, Reason
+from dwcp_protocol.messages.audit import Detail
+from dwcp_protocol.messages.constants import CLUSTER_VERSION, CLUSTER_VERSION_MIN
+from dwcp_protocol.messages.operations import Operation, Result
+from dwcp_protocol.messages.reasons import ADMISSION_ONLY, Reason
 from support.logs import images
 from support.logs.log import FOLDER, SUFFIX, files_in, first_difference, load
 from support.logs.recorder import name_of

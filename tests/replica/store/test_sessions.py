@@ -7,9 +7,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dwcp.wire.codes import ANSWER_DROPPED, SESSION_EVICTED, Code
-from dwcp.wire.envelope import Envelope
-from dwcp.wire.operations import (
+from dwcp_protocol.messages.codes import ANSWER_DROPPED, SESSION_EVICTED, Code
+from dwcp_protocol.messages.envelope import Envelope
+from dwcp_protocol.messages.operations import (
     CloseSession,
     DeleteRangeRequest,
     EnvelopeFailure,

@@ -2,7 +2,13 @@
 
 from __future__ import annotations
 
-from dwcp.wire.operations import Deferred, PutRequest, PutResponse, RangeRequest, SessionOpened
+from dwcp_protocol.messages.operations import (
+    Deferred,
+    PutRequest,
+    PutResponse,
+    RangeRequest,
+    SessionOpened,
+)
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.sessions import SessionLimits
 from support.store.driver import results_of

@@ -7,10 +7,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dwcp.identity import Ed25519Signer
-from dwcp.wire.codes import Code
-from dwcp.wire.envelope import Envelope, EnvelopeBody
-from dwcp.wire.operations import (
+from dwcp_protocol.cluster.log import Batch
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.envelope import Envelope, EnvelopeBody
+from dwcp_protocol.messages.operations import (
     CloseSession,
     CompactionRequest,
     Deferred,
@@ -27,7 +27,7 @@ from dwcp_replica.store import layout
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.refusals import RefusalReason
 from dwcp_replica.store.store import Store
-from dwcp_runtime.wire.log import Batch
+from dwcp_runtime.identity import Ed25519Signer
 from dwcp_sim.world.memory_records import MemoryRecords
 from support.store.driver import (
     ALICE,

@@ -9,10 +9,10 @@ from typing import Any
 import lmdb
 import pytest
 
-from dwcp.wire.codes import Code
-from dwcp.wire.constants import FAILED_TASK_PAUSE_MS
-from dwcp.wire.envelope import Envelope, decode_results
-from dwcp.wire.operations import (
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.constants import FAILED_TASK_PAUSE_MS
+from dwcp_protocol.messages.envelope import Envelope, decode_results
+from dwcp_protocol.messages.operations import (
     CloseSession,
     Command,
     CompactionRequest,
@@ -28,7 +28,7 @@ from dwcp.wire.operations import (
     RangeResponse,
     TxnRequest,
 )
-from dwcp.wire.reports import FailureReport, NetworkReport
+from dwcp_protocol.messages.reports import FailureReport, NetworkReport
 from dwcp_replica.store import failures
 from dwcp_replica.store.failed_steps import OverruledError
 from dwcp_replica.store.kv import ranges

@@ -6,19 +6,19 @@ from typing import Any
 
 import pytest
 
-from dwcp.wire import operations as op
-from dwcp.wire.accounts import AccountsSetRequest
-from dwcp.wire.audit import ATTEMPTS, CHANGES, TrailChange
-from dwcp.wire.constants import TRAIL_BLOCK_BYTES
-from dwcp.wire.documents.names import DocumentCreateRequest, DocumentDeleteRequest
-from dwcp.wire.envelope import EnvelopeBody
-from dwcp.wire.reports import LeaseVote
-from dwcp.wire.rights import NO_RIGHTS
+from dwcp_protocol.cluster.log import Batch
+from dwcp_protocol.cluster.volume import trail_bytes
+from dwcp_protocol.messages import operations as op
+from dwcp_protocol.messages.accounts import AccountsSetRequest
+from dwcp_protocol.messages.audit import ATTEMPTS, CHANGES, TrailChange
+from dwcp_protocol.messages.constants import TRAIL_BLOCK_BYTES
+from dwcp_protocol.messages.documents.names import DocumentCreateRequest, DocumentDeleteRequest
+from dwcp_protocol.messages.envelope import EnvelopeBody
+from dwcp_protocol.messages.reports import LeaseVote
+from dwcp_protocol.messages.rights import NO_RIGHTS
 from dwcp_replica.store.layout import TRAIL
 from dwcp_replica.store.sessions import Sessions
 from dwcp_replica.store.store import Store
-from dwcp_runtime.wire.log import Batch
-from dwcp_runtime.wire.volume import trail_bytes
 from support.client_changes import with_client
 from support.store.driver import ALICE, NOW_MS, seal
 from support.store.failing import Log, fail_to_put, of_member

@@ -6,7 +6,7 @@ from itertools import cycle
 
 import pytest
 
-from dwcp.wire.audit import CHANGES, Cursor, Request, TrailChange, TrailPosition
+from dwcp_protocol.messages.audit import CHANGES, Cursor, Request, TrailChange, TrailPosition
 from dwcp_replica.store.trail_backlog import Backlogs
 from dwcp_replica.store.trail_logs import Share, read_block, read_logs
 from dwcp_sim.world.memory_records import MemoryRecords

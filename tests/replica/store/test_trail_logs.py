@@ -9,12 +9,12 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from dwcp.wire import operations as op
-from dwcp.wire.audit import ATTEMPTS, CHANGES, FORGOTTEN, Log, Request, TrailChange
-from dwcp.wire.constants import FORMER_LOGS_MAX, TRAIL_BLOCK_BYTES
-from dwcp.wire.records import Settings
-from dwcp.wire.reports import LeaseVote
-from dwcp.wire.rights import ClientRights
+from dwcp_protocol.messages import operations as op
+from dwcp_protocol.messages.audit import ATTEMPTS, CHANGES, FORGOTTEN, Log, Request, TrailChange
+from dwcp_protocol.messages.constants import FORMER_LOGS_MAX, TRAIL_BLOCK_BYTES
+from dwcp_protocol.messages.records import Settings
+from dwcp_protocol.messages.reports import LeaseVote
+from dwcp_protocol.messages.rights import ClientRights
 from dwcp_replica.store import trail_logs
 from dwcp_replica.store.trail_logs import Share, read_block, read_logs
 from dwcp_sim.world.memory_records import MemoryRecords

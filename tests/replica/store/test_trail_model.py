@@ -10,14 +10,14 @@ from typing import Any, get_args
 import pytest
 from msgspec.structs import replace
 
-from dwcp.wire import operations as op
-from dwcp.wire.accounts import AccountsSetRequest
-from dwcp.wire.audit import ARCHIVE_ID_BYTES, ArchiveForgetRequest, TrailChange
-from dwcp.wire.codes import Code
-from dwcp.wire.documents.names import DocumentCreateRequest, DocumentDeleteRequest
-from dwcp.wire.documents.strategies import DocumentSettings, StrategiesSetRequest
-from dwcp.wire.reports import HandOverRequest, LeaseVote
-from dwcp.wire.rights import ALL_RIGHTS, NO_RIGHTS, ClientRights
+from dwcp_protocol.messages import operations as op
+from dwcp_protocol.messages.accounts import AccountsSetRequest
+from dwcp_protocol.messages.audit import ARCHIVE_ID_BYTES, ArchiveForgetRequest, TrailChange
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.documents.names import DocumentCreateRequest, DocumentDeleteRequest
+from dwcp_protocol.messages.documents.strategies import DocumentSettings, StrategiesSetRequest
+from dwcp_protocol.messages.reports import HandOverRequest, LeaseVote
+from dwcp_protocol.messages.rights import ALL_RIGHTS, NO_RIGHTS, ClientRights
 from dwcp_replica.store.kv.operations import OPERATIONS
 from dwcp_replica.store.layout import encode
 from support.client_changes import with_client

@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from dwcp.wire.operations import Compare, PutRequest, RangeRequest, TxnRequest
+from dwcp_protocol.messages.operations import Compare, PutRequest, RangeRequest, TxnRequest
 from dwcp_replica.store.layout import EVENT, HISTORY, LEASE, LIVE, record_bytes
 from dwcp_replica.store.undo import UndoRecords
 from dwcp_sim.world.memory_records import MemoryRecords

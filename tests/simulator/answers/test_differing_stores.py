@@ -11,19 +11,19 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from dwcp.machine import CommandRefusedError, Machine, Moment
-from dwcp.wire.envelope import Reply
-from dwcp.wire.forged_answer import proven_forger
-from dwcp.wire.operations import Command, PutRequest, RangeRequest, StatusRequest
-from dwcp.wire.query import QueryReply, query_reply_signing_bytes
-from dwcp.wire.records import MachineSetting, Settings, scope_of
-from dwcp.wire.shared_replies import sign_together
-from dwcp.wire.signing import Signer, digest
+from dwcp_protocol.cluster.log import Batch
+from dwcp_protocol.machine import CommandRefusedError, Machine, Moment
+from dwcp_protocol.messages.envelope import Reply
+from dwcp_protocol.messages.forged_answer import proven_forger
+from dwcp_protocol.messages.operations import Command, PutRequest, RangeRequest, StatusRequest
+from dwcp_protocol.messages.query import QueryReply, query_reply_signing_bytes
+from dwcp_protocol.messages.records import MachineSetting, Settings, scope_of
+from dwcp_protocol.messages.shared_replies import sign_together
+from dwcp_protocol.messages.signing import Signer, digest
 from dwcp_replica.store.basis import Basis
 from dwcp_replica.store.layout import encode
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.store import Store
-from dwcp_runtime.wire.log import Batch
 from dwcp_sim.answers.checker import HonestAnswers
 from dwcp_sim.answers.framer import Framer, statement_of
 from dwcp_sim.world.crypto import KeyRing, genesis_of

@@ -9,12 +9,12 @@ from itertools import product
 import msgspec
 import pytest
 
-from dwcp.wire.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
-from dwcp.wire.operations import PutRequest
-from dwcp.wire.records import Protocol
+from dwcp_protocol.cluster.peer import Forward
+from dwcp_protocol.messages.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
+from dwcp_protocol.messages.operations import PutRequest
+from dwcp_protocol.messages.records import Protocol
 from dwcp_replica.consensus.state.judge import DEBT_MS_MIN
 from dwcp_replica.store.limits import StoreLimits
-from dwcp_runtime.wire.peer import Forward
 from dwcp_sim.bugs.goal_bugs import pursuing
 from dwcp_sim.liars.goals import GOALS, Dawdle
 from dwcp_sim.run import Simulation

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from dwcp.wire.signing import Signer
+from dwcp_protocol.messages.signing import Signer
 from dwcp_sim.bugs.bug_hunt import Setting
 from dwcp_sim.liars.registry import TWINS
 from dwcp_sim.run import Simulation

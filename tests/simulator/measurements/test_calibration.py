@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from dwcp.wire.records import Protocol
+from dwcp_protocol.messages.records import Protocol
 from dwcp_sim.measurements.calibration import Case, compare, error_at_median, random_case
 
 SIZES = (4, 7, 10, 13)

@@ -8,7 +8,7 @@ from statistics import median
 
 import pytest
 
-from dwcp.wire.records import Protocol
+from dwcp_protocol.messages.records import Protocol
 from dwcp_replica.consensus.modes.predict import Costs, predict
 from dwcp_sim.measurements.calibration import Case
 from dwcp_sim.measurements.latency import wide_area

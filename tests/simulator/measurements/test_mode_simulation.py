@@ -6,8 +6,8 @@ from random import Random
 
 import pytest
 
-from dwcp.wire.quorum import faults
-from dwcp.wire.records import ModePolicy
+from dwcp_protocol.messages.quorum import faults
+from dwcp_protocol.messages.records import ModePolicy
 from dwcp_replica.consensus.modes.decide import Mode
 from dwcp_sim.measurements.mode_simulation import LIES, ModeSimulation, scenario
 from support.factor import scaled

@@ -9,12 +9,12 @@ from itertools import count
 import msgspec
 import pytest
 
-from dwcp.wire.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
-from dwcp.wire.operations import PutRequest
+from dwcp_protocol.cluster.peer import Forward
+from dwcp_protocol.messages.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
+from dwcp_protocol.messages.operations import PutRequest
 from dwcp_replica.consensus.log import request_pool
 from dwcp_replica.consensus.rules.peers import FORWARD_AGAIN_MAX
 from dwcp_replica.store import store
-from dwcp_runtime.wire.peer import Forward
 from dwcp_sim.bugs.site_bugs import contest
 from dwcp_sim.sites.contest import Contest
 from dwcp_sim.sites.hostile import ORDERS_ONLY

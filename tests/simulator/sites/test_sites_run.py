@@ -11,10 +11,10 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
-from dwcp.wire.envelope import Envelope
-from dwcp.wire.records import Protocol
-from dwcp.wire.sites import SitesOrder
-from dwcp_runtime.wire.peer import Forward
+from dwcp_protocol.cluster.peer import Forward
+from dwcp_protocol.messages.envelope import Envelope
+from dwcp_protocol.messages.records import Protocol
+from dwcp_protocol.messages.sites import SitesOrder
 from dwcp_sim.bugs.bug_hunt import Setting
 from dwcp_sim.bugs.site_bugs import contest
 from dwcp_sim.campaign import campaign, replay

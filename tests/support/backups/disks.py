@@ -11,18 +11,18 @@ from tempfile import TemporaryDirectory
 
 from msgspec.msgpack import encode
 
-from dwcp.directory import GENESIS_FILE
-from dwcp.trust_sources import SHARED_VERIFIER
-from dwcp.trusted_history import TrustedHistory
-from dwcp.wire.operations import PutRequest
-from dwcp.wire.records import MachineSetting, Settings
-from dwcp.wire.signing import Signer, digest
-from dwcp_operator.backups.pool.contents import Contents
-from dwcp_operator.backups.pool.edits import EditPool
-from dwcp_operator.backups.pool.reader import VolumeSource
-from dwcp_operator.backups.pool.states import StatePool
-from dwcp_operator.backups.pool.trial import Cut, Output, Trial
-from dwcp_operator.backups.replay import Verified
+from dwcp.proofs.trust_sources import SHARED_VERIFIER
+from dwcp_maintenance.backups.pool.contents import Contents
+from dwcp_maintenance.backups.pool.edits import EditPool
+from dwcp_maintenance.backups.pool.reader import VolumeSource
+from dwcp_maintenance.backups.pool.states import StatePool
+from dwcp_maintenance.backups.pool.trial import Cut, Output, Trial
+from dwcp_maintenance.backups.replay import Verified
+from dwcp_protocol.cluster.backup import ResultMark
+from dwcp_protocol.messages.operations import PutRequest
+from dwcp_protocol.messages.records import MachineSetting, Settings
+from dwcp_protocol.messages.signing import Signer, digest
+from dwcp_protocol.trusted_history import TrustedHistory
 from dwcp_replica.consensus.effects import (
     BaseRecord,
     CertificateRecord,
@@ -37,7 +37,7 @@ from dwcp_replica.durable.segment import BINDING_BYTES, SALT_BYTES, SegmentHeade
 from dwcp_replica.node.results_file import ResultsFile
 from dwcp_replica.store.backup.documents import DocumentImporter
 from dwcp_replica.store.machine import ResultMarks
-from dwcp_runtime.wire.backup import ResultMark
+from dwcp_runtime.files.client_directory import GENESIS_FILE
 from support.backups.ledger import Ledger, save
 from support.client.members import signer
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
-from dwcp.trusted_history import TrustedHistory
-from dwcp_operator.backups.encryption import read_key
-from dwcp_operator.backups.sources import Sources
+from dwcp_maintenance.backups.encryption import read_key
+from dwcp_maintenance.backups.sources import Sources
+from dwcp_protocol.trusted_history import TrustedHistory
 from support.backups.history import History
 
 

@@ -12,17 +12,17 @@ from typing import Any
 import msgspec
 from click.testing import CliRunner
 
-from dwcp.identity import Ed25519Signer
-from dwcp.wire.envelope import decode_body
-from dwcp.wire.operations import PutRequest
-from dwcp.wire.records import ClientIdentity, Settings, scope_of
-from dwcp.wire.rights import ALL_RIGHTS
 from dwcp_cli.cluster.backup import backup
-from dwcp_operator.backups.catalog import Catalog
+from dwcp_maintenance.backups.catalog import Catalog
+from dwcp_protocol.cluster.backup import BackupEntries, parts_of
+from dwcp_protocol.cluster.log import decode_batch
+from dwcp_protocol.cluster.switch import AdminOrder
+from dwcp_protocol.messages.envelope import decode_body
+from dwcp_protocol.messages.operations import PutRequest
+from dwcp_protocol.messages.records import ClientIdentity, Settings, scope_of
+from dwcp_protocol.messages.rights import ALL_RIGHTS
 from dwcp_replica.node.config import NodeConfig
-from dwcp_runtime.wire.backup import BackupEntries, parts_of
-from dwcp_runtime.wire.log import decode_batch
-from dwcp_runtime.wire.switch import AdminOrder
+from dwcp_runtime.identity import Ed25519Signer
 from dwcp_sim.clients.admin import NEVER_MS
 from support.replica.backups import write
 from support.replica.harness import QUICK, Place, RawClient, Tasks

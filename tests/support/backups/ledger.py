@@ -10,27 +10,33 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from dwcp.directory import EPOCHS_FILE, GENESIS_FILE
-from dwcp.wire.chain import Certificate, EntryHeader, VoteKind, VoteSig, vote_signing_bytes
-from dwcp.wire.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
-from dwcp.wire.epoch_chain import (
+from dwcp_protocol.cluster.backup import FORMAT, BackupEpochs, BackupHead, BackupPart, framed
+from dwcp_protocol.cluster.log import Batch, Entry, batch_digest
+from dwcp_protocol.cluster.switch import AdminOrder, AdminSwitch
+from dwcp_protocol.messages.chain import (
+    Certificate,
+    EntryHeader,
+    VoteKind,
+    VoteSig,
+    vote_signing_bytes,
+)
+from dwcp_protocol.messages.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
+from dwcp_protocol.messages.epoch_chain import (
     CertifiedRecord,
     PackedRecords,
     records_file,
     slot_signing_bytes,
     successor,
 )
-from dwcp.wire.operations import MemberOperation, OpenSession, Operation
-from dwcp.wire.records import Member, scope_of
+from dwcp_protocol.messages.operations import MemberOperation, OpenSession, Operation
+from dwcp_protocol.messages.records import Member, scope_of
 from dwcp_replica.consensus.outline import Outline
 from dwcp_replica.store.backup.documents import document_parts, witness_of
 from dwcp_replica.store.backup.state import full_parts, incremental_parts
 from dwcp_replica.store.machine import ResultMarks
 from dwcp_replica.store.member_operations import member_envelope
 from dwcp_replica.store.store import Store
-from dwcp_runtime.wire.backup import FORMAT, BackupEpochs, BackupHead, BackupPart, framed
-from dwcp_runtime.wire.log import Batch, Entry, batch_digest
-from dwcp_runtime.wire.switch import AdminOrder, AdminSwitch
+from dwcp_runtime.files.client_directory import EPOCHS_FILE, GENESIS_FILE
 from dwcp_sim.world.memory_records import MemoryRecords
 from dwcp_sim.world.process import reraise
 from support.client.members import Members, signer

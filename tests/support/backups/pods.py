@@ -14,9 +14,9 @@ from urllib.request import urlopen
 
 import msgspec
 
-from dwcp.wire.records import Origin
 from dwcp_operator.kube.objects.names import SERVE_PORT
 from dwcp_operator.kube.objects.pod import PodSettings
+from dwcp_protocol.messages.records import Origin
 from support.sandbox.shell import wait_until
 
 SETTINGS = PodSettings("dwcp:1")

@@ -17,22 +17,22 @@ import pytest
 from aiohttp import ClientSession, web
 from aiohttp.test_utils import TestServer
 
-from dwcp.crdt import Document, Rules
-from dwcp.crdt.authors import EpochAuthors
-from dwcp.trust_sources import SHARED_VERIFIER
-from dwcp.trusted_history import TrustedHistory
-from dwcp.wire.epoch_chain import RecordsPage
-from dwcp.wire.operations import PutRequest
-from dwcp.wire.records import Settings, scope_of
-from dwcp.wire.status import StatusView, StoreView
-from dwcp_operator.backups import attempt, download
-from dwcp_operator.backups.catalog import Catalog
-from dwcp_operator.backups.download import PERMIT_HEADER
-from dwcp_operator.backups.replay import Replay, Verified
-from dwcp_operator.backups.storage import DirectoryStorage
+from dwcp.proofs.trust_sources import SHARED_VERIFIER
+from dwcp_maintenance.backups import attempt, download
+from dwcp_maintenance.backups.catalog import Catalog
+from dwcp_maintenance.backups.download import PERMIT_HEADER
+from dwcp_maintenance.backups.replay import Replay, Verified
+from dwcp_maintenance.backups.storage import DirectoryStorage
+from dwcp_protocol.cluster.backup import BackupEnd, BackupPart, DocumentPart, Versions, framed
+from dwcp_protocol.crdt import Document, Rules
+from dwcp_protocol.crdt.authors import EpochAuthors
+from dwcp_protocol.messages.epoch_chain import RecordsPage
+from dwcp_protocol.messages.operations import PutRequest
+from dwcp_protocol.messages.records import Settings, scope_of
+from dwcp_protocol.messages.status import StatusView, StoreView
+from dwcp_protocol.trusted_history import TrustedHistory
 from dwcp_replica.store.backup.documents import document_parts, holdings_of, witness_of
 from dwcp_runtime.progress import Progress
-from dwcp_runtime.wire.backup import BackupEnd, BackupPart, DocumentPart, Versions, framed
 from support.backups.clock import Clock
 from support.backups.ledger import WALL_MS, Ledger
 from support.client.members import Members, signer

@@ -19,14 +19,11 @@ import psutil
 from msgspec.structs import replace
 
 from dwcp import Client, errors
-from dwcp.directory import read_directory
-from dwcp.identity import Ed25519Signer, Ed25519Verifier
-from dwcp.net.http import Connector
-from dwcp.net.member_client import MemberClient, MemberError
-from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.operations import PutRequest
-from dwcp.wire.rights import ALL_RIGHTS
-from dwcp.wire.sites import (
+from dwcp_operator.local.layout import Layout
+from dwcp_protocol.messages.epoch_chain import RecordChain
+from dwcp_protocol.messages.operations import PutRequest
+from dwcp_protocol.messages.rights import ALL_RIGHTS
+from dwcp_protocol.messages.sites import (
     Approval,
     Policy,
     SiteClient,
@@ -35,7 +32,10 @@ from dwcp.wire.sites import (
     client_claim,
     sites_of,
 )
-from dwcp_operator.local.layout import Layout
+from dwcp_runtime.files.client_directory import read_directory
+from dwcp_runtime.identity import Ed25519Signer, Ed25519Verifier
+from dwcp_runtime.net.http import Connector
+from dwcp_runtime.net.member_client import MemberClient, MemberError
 from dwcp_torture.lies import lying
 from support.cli.sites import Site
 from support.replica.site_keys import clients_of

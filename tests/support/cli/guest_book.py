@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dwcp.machine import Machine, Moment
+from dwcp_protocol.machine import Machine, Moment
 
 
 class GuestBook(Machine):

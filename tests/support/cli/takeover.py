@@ -13,9 +13,9 @@ import pytest
 from msgspec.structs import replace
 
 from dwcp import Client, errors
-from dwcp.net.http import open_session
-from dwcp.wire.operations import Failure, LeaseGrantRequest
-from dwcp.wire.sites import Prefix, SiteMember, SitesOrder
+from dwcp_protocol.messages.operations import Failure, LeaseGrantRequest
+from dwcp_protocol.messages.sites import Prefix, SiteMember, SitesOrder
+from dwcp_runtime.net.http import open_session
 from support.cli.attacker import HOSTILE, KEYS, Attacker, flooding
 from support.cli.sites import NAMES, AnySite, policy_of
 from support.speed import record_speed

@@ -5,10 +5,10 @@ from __future__ import annotations
 import msgspec
 
 from dwcp._session.reply_checker import Collector, ReplyChecker
-from dwcp.wire.committed_reply import Committed
-from dwcp.wire.envelope import Reply, reply_signing_bytes
-from dwcp.wire.operations import PutResponse
-from dwcp.wire.records import scope_of
+from dwcp_protocol.messages.committed_reply import Committed
+from dwcp_protocol.messages.envelope import Reply, reply_signing_bytes
+from dwcp_protocol.messages.operations import PutResponse
+from dwcp_protocol.messages.records import scope_of
 from support.consensus.conversation import Conversation
 
 RESULTS = msgspec.msgpack.encode((PutResponse(),))

@@ -9,13 +9,13 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from dwcp.client import Client
-from dwcp.crdt import Document, Operation
 from dwcp.documents.doc import Doc
-from dwcp.driver import driver_of
-from dwcp.identity import Ed25519Signer
-from dwcp.wire.documents.names import DocumentCreateRequest
-from dwcp.wire.records import EpochRecord, Mode, ModePolicy, Protocol, Settings
+from dwcp.driver.driver import driver_of
+from dwcp_protocol.crdt import Document, Operation
+from dwcp_protocol.messages.documents.names import DocumentCreateRequest
+from dwcp_protocol.messages.records import EpochRecord, Mode, ModePolicy, Protocol, Settings
 from dwcp_replica.limits import NodeLimits
+from dwcp_runtime.identity import Ed25519Signer
 from support.crdt.people import signers
 from support.replica.harness import QUICK, Tasks
 from support.wait import until

@@ -7,11 +7,16 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from dwcp.wire.chain import VoteSig
-from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain, slot_signing_bytes, successor
-from dwcp.wire.records import ClientIdentity, Settings, scope_of
-from dwcp.wire.rights import ALL_RIGHTS
-from dwcp.wire.signing import digest
+from dwcp_protocol.messages.chain import VoteSig
+from dwcp_protocol.messages.epoch_chain import (
+    CertifiedRecord,
+    RecordChain,
+    slot_signing_bytes,
+    successor,
+)
+from dwcp_protocol.messages.records import ClientIdentity, Settings, scope_of
+from dwcp_protocol.messages.rights import ALL_RIGHTS
+from dwcp_protocol.messages.signing import digest
 from dwcp_sim.world.crypto import HashSigner, HashVerifier, genesis_of, member_of
 
 

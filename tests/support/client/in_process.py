@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from dwcp import Client
-from dwcp.wire.records import Settings
+from dwcp_protocol.messages.records import Settings
 from support.replica.harness import Tasks
 
 

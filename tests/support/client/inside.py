@@ -12,10 +12,10 @@ from dwcp._session.operation_queue import OperationQueue
 from dwcp._session.session import SessionCore
 from dwcp.documents._sync.synchronizer import Synchronizer
 from dwcp.documents.doc import Doc
-from dwcp.documents.file import DocumentFile
-from dwcp.driver import driver_of
-from dwcp.net.websocket import WebSocket
-from dwcp.subscription import Subscriptions
+from dwcp.driver.driver import driver_of
+from dwcp.driver.subscription import Subscriptions
+from dwcp_runtime.documents.file import DocumentFile
+from dwcp_runtime.net.websocket import WebSocket
 
 
 def session_core_of(client: Client) -> SessionCore:

@@ -19,8 +19,8 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
 import dwcp
-from dwcp.documents.errors import DocumentFileBusy
-from dwcp.driver import driver_of
+from dwcp.driver.driver import driver_of
+from dwcp_runtime.documents.errors import DocumentFileBusy
 
 _, NAME, DIRECTORY = sys.argv
 client = dwcp.SyncClient.from_directory(DIRECTORY, short_lived=True)
@@ -124,7 +124,7 @@ def a_fork_waits_until_the_clients_thread_holds_no_lock() -> None:
     entered = threading.Event()
     forking = threading.Event()
     os.register_at_fork(before=forking.set)
-    dwcp._blocking.BUSY_S_MAX = 60  # the machine may be busy
+    dwcp.api.blocking.BUSY_S_MAX = 60  # the machine may be busy
 
     def hold() -> None:
         with lock:

@@ -16,14 +16,15 @@ from typing import Any, Self
 import msgspec
 from aiohttp import web
 
-from dwcp.wire.accusation import Accusation
-from dwcp.wire.envelope import Envelope, Rejected, Reply, decode_body, signed_refusal
-from dwcp.wire.epoch_chain import CertifiedRecord
-from dwcp.wire.operations import Failure
-from dwcp.wire.query import Query, decode_query_body
-from dwcp.wire.reports import DiskReport
-from dwcp.wire.rights import ClientRights
-from dwcp.wire.watch import Page, Pull
+from dwcp_protocol.cluster.log import Batch
+from dwcp_protocol.messages.accusation import Accusation
+from dwcp_protocol.messages.envelope import Envelope, Rejected, Reply, decode_body, signed_refusal
+from dwcp_protocol.messages.epoch_chain import CertifiedRecord
+from dwcp_protocol.messages.operations import Failure
+from dwcp_protocol.messages.query import Query, decode_query_body
+from dwcp_protocol.messages.reports import DiskReport
+from dwcp_protocol.messages.rights import ClientRights
+from dwcp_protocol.messages.watch import Page, Pull
 from dwcp_replica.api.connect import ConnectHandler
 from dwcp_replica.api.epochs import EpochsHandler
 from dwcp_replica.api.metrics import ReplicaMetrics
@@ -36,7 +37,6 @@ from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.member_operations import member_envelope
 from dwcp_replica.store.refusals import Refusal
 from dwcp_replica.store.store import Outcome, Store
-from dwcp_runtime.wire.log import Batch
 from dwcp_sim.world.memory_records import MemoryRecords
 from support.client.members import Members, server_tls
 from support.client_changes import with_client

@@ -12,10 +12,9 @@ from tempfile import TemporaryDirectory
 import msgspec
 
 from dwcp._session.reply_checker import ReplyChecker, results_of
-from dwcp.identity import Ed25519Signer, Ed25519Verifier
-from dwcp.wire.chain import VoteSig
-from dwcp.wire.constants import CLUSTER_VERSION
-from dwcp.wire.envelope import (
+from dwcp_protocol.messages.chain import VoteSig
+from dwcp_protocol.messages.constants import CLUSTER_VERSION
+from dwcp_protocol.messages.envelope import (
     BusyReply,
     Envelope,
     Rejected,
@@ -23,10 +22,10 @@ from dwcp.wire.envelope import (
     reply_signing_bytes,
     signed_refusal,
 )
-from dwcp.wire.epoch_chain import CertifiedRecord, slot_signing_bytes
-from dwcp.wire.operations import PutResponse, Result, writes
-from dwcp.wire.query import Query, QueryReply, query_reply_signing_bytes
-from dwcp.wire.records import (
+from dwcp_protocol.messages.epoch_chain import CertifiedRecord, slot_signing_bytes
+from dwcp_protocol.messages.operations import PutResponse, Result, writes
+from dwcp_protocol.messages.query import Query, QueryReply, query_reply_signing_bytes
+from dwcp_protocol.messages.records import (
     ClientIdentity,
     EpochRecord,
     Member,
@@ -36,12 +35,13 @@ from dwcp.wire.records import (
     scope_of,
     start_hash,
 )
-from dwcp.wire.rights import ALL_RIGHTS, ClientRights
-from dwcp.wire.shared_replies import SALT_BYTES, SharedReply, sign_together
-from dwcp.wire.signing import digest
-from dwcp.wire.watch import Page, page_signing_bytes
-from dwcp_runtime.certificates import TlsFiles
-from dwcp_runtime.self_signed import certificate_fingerprint, make_certificate_pem, make_key_pem
+from dwcp_protocol.messages.rights import ALL_RIGHTS, ClientRights
+from dwcp_protocol.messages.shared_replies import SALT_BYTES, SharedReply, sign_together
+from dwcp_protocol.messages.signing import digest
+from dwcp_protocol.messages.watch import Page, page_signing_bytes
+from dwcp_runtime.identity import Ed25519Signer, Ed25519Verifier
+from dwcp_runtime.tls.certificates import TlsFiles
+from dwcp_runtime.tls.self_signed import certificate_fingerprint, make_certificate_pem, make_key_pem
 
 OK = msgspec.msgpack.encode((PutResponse(),))
 

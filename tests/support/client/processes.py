@@ -14,7 +14,7 @@ from pathlib import Path
 
 import msgspec
 
-from dwcp.wire.records import ModePolicy, Protocol, Settings
+from dwcp_protocol.messages.records import ModePolicy, Protocol, Settings
 from support.replica.harness import Http, Operator, Place, Processes
 from support.wait import until
 

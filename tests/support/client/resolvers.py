@@ -4,7 +4,7 @@ from importlib.metadata import EntryPoint
 
 import pytest
 
-from dwcp.documents import resolvers
+from dwcp_runtime.documents import resolvers
 
 
 def install_largest(monkeypatch: pytest.MonkeyPatch) -> None:

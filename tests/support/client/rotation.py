@@ -10,8 +10,8 @@ from pathlib import Path
 import msgspec
 
 from dwcp import Client
-from dwcp.identity import Ed25519Signer
-from dwcp_runtime.files import replace_file
+from dwcp_runtime.files.atomic import replace_file
+from dwcp_runtime.identity import Ed25519Signer
 from support.replica.harness import RawClient, Tasks
 from support.replica.membership import reach
 from support.replica.orders import clients_order

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from dwcp._session.operation_queue import Limits
-from dwcp.results import Answered
-from dwcp.wire.envelope import Envelope, EnvelopeBody, decode_body
-from dwcp.wire.operations import (
+from dwcp.kv.results import Answered
+from dwcp_protocol.messages.envelope import Envelope, EnvelopeBody, decode_body
+from dwcp_protocol.messages.operations import (
     PutRequest,
     PutResponse,
     Result,

@@ -9,15 +9,14 @@ import msgspec
 
 from dwcp._session.sources import Sources
 from dwcp._watches.watch_core import Delivery, WatchCore
-from dwcp.identity import Ed25519Signer
-from dwcp.results import WatchResponse
-from dwcp.watch import Watch
-from dwcp.wire.chain import VoteSig
-from dwcp.wire.epoch_chain import CertifiedRecord, slot_signing_bytes, successor
-from dwcp.wire.operations import KeyValue
-from dwcp.wire.records import Member, scope_of
-from dwcp.wire.signing import digest
-from dwcp.wire.watch import (
+from dwcp.api.watch import Watch
+from dwcp.kv.results import WatchResponse
+from dwcp_protocol.messages.chain import VoteSig
+from dwcp_protocol.messages.epoch_chain import CertifiedRecord, slot_signing_bytes, successor
+from dwcp_protocol.messages.operations import KeyValue
+from dwcp_protocol.messages.records import Member, scope_of
+from dwcp_protocol.messages.signing import digest
+from dwcp_protocol.messages.watch import (
     LAST,
     EventPosition,
     Page,
@@ -26,6 +25,7 @@ from dwcp.wire.watch import (
     encode_events,
     page_signing_bytes,
 )
+from dwcp_runtime.identity import Ed25519Signer
 from support.client.members import Members
 
 replace = msgspec.structs.replace

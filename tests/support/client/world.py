@@ -20,8 +20,15 @@ from dwcp._session.operation_queue import Limits
 from dwcp._session.outcomes import TicketOutcome
 from dwcp._session.reply_checker import ReplicaMessage
 from dwcp._session.session import SessionCore
-from dwcp.wire.envelope import Envelope, EnvelopeBody, Reply, decode_body, decode_results
-from dwcp.wire.operations import (
+from dwcp_protocol.cluster.log import Batch
+from dwcp_protocol.messages.envelope import (
+    Envelope,
+    EnvelopeBody,
+    Reply,
+    decode_body,
+    decode_results,
+)
+from dwcp_protocol.messages.operations import (
     KeyValue,
     OpenSession,
     Operation,
@@ -34,7 +41,6 @@ from dwcp.wire.operations import (
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.refusals import Refusal
 from dwcp_replica.store.store import Outcome, Store
-from dwcp_runtime.wire.log import Batch
 from dwcp_sim.world.memory_records import MemoryRecords
 from support.client.members import Members, results
 

@@ -25,13 +25,51 @@ from random import Random
 
 import msgspec
 
-from dwcp.wire.chain import EntryHeader
-from dwcp.wire.constants import CLUSTER_VERSION
-from dwcp.wire.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
-from dwcp.wire.epoch_chain import CertifiedRecord, RecordsPage
-from dwcp.wire.operations import PutRequest
-from dwcp.wire.records import Member, Mode, ModePolicy, Protocol, Settings, Trust, scope_of
-from dwcp.wire.signing import digest
+from dwcp_protocol.cluster.epochs import (
+    EpochReady,
+    Panic,
+    Seal,
+    SlotCertificate,
+    SlotChange,
+    SlotProposal,
+    SlotVote,
+)
+from dwcp_protocol.cluster.log import Entry, Equivocation, decode_batch
+from dwcp_protocol.cluster.peer import (
+    Append,
+    Appended,
+    CheckpointVote,
+    Commit,
+    Entries,
+    Fetch,
+    Forward,
+    NewView,
+    PeerMessage,
+    Prepare,
+    PrePrepare,
+    PreVote,
+    Transfer,
+    ViewChange,
+    Vote,
+    VoteRequest,
+)
+from dwcp_protocol.cluster.switch import AdminOrder, SwitchRequest
+from dwcp_protocol.cluster.volume import checkpoint_bytes
+from dwcp_protocol.messages.chain import EntryHeader
+from dwcp_protocol.messages.constants import CLUSTER_VERSION
+from dwcp_protocol.messages.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
+from dwcp_protocol.messages.epoch_chain import CertifiedRecord, RecordsPage
+from dwcp_protocol.messages.operations import PutRequest
+from dwcp_protocol.messages.records import (
+    Member,
+    Mode,
+    ModePolicy,
+    Protocol,
+    Settings,
+    Trust,
+    scope_of,
+)
+from dwcp_protocol.messages.signing import digest
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.effects import (
     EVERYONE,
@@ -55,36 +93,6 @@ from dwcp_replica.consensus.epochs.manager import EpochManager
 from dwcp_replica.consensus.epochs.protocol_choice import Preference
 from dwcp_replica.consensus.replica import Replica
 from dwcp_replica.consensus.status import EngineStatus
-from dwcp_runtime.wire.epochs import (
-    EpochReady,
-    Panic,
-    Seal,
-    SlotCertificate,
-    SlotChange,
-    SlotProposal,
-    SlotVote,
-)
-from dwcp_runtime.wire.log import Entry, Equivocation, decode_batch
-from dwcp_runtime.wire.peer import (
-    Append,
-    Appended,
-    CheckpointVote,
-    Commit,
-    Entries,
-    Fetch,
-    Forward,
-    NewView,
-    PeerMessage,
-    Prepare,
-    PrePrepare,
-    PreVote,
-    Transfer,
-    ViewChange,
-    Vote,
-    VoteRequest,
-)
-from dwcp_runtime.wire.switch import AdminOrder, SwitchRequest
-from dwcp_runtime.wire.volume import checkpoint_bytes
 from dwcp_sim.clients.admin import NEVER_MS
 from dwcp_sim.measurements.costs import is_heartbeat
 from dwcp_sim.world.crypto import HashSigner, HashVerifier, genesis_of, member_of

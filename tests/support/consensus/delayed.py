@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from dwcp_runtime.wire.peer import PeerMessage
+from dwcp_protocol.cluster.peer import PeerMessage
 from support.consensus.conversation import Conversation
 
 

@@ -12,15 +12,7 @@ from typing import get_args
 
 import msgspec
 
-from dwcp.wire.chain import Certificate, EntryHeader, vote_signing_bytes
-from dwcp.wire.constants import CLUSTER_VERSION
-from dwcp.wire.epoch_chain import RecordChain, RecordsPage
-from dwcp.wire.forged_answer import ForgedAnswer
-from dwcp.wire.records import Protocol, scope_of
-from dwcp.wire.sites import SitesOrder
-from dwcp_replica.consensus.effects import Alarm, FromPeer, MessageRefused, Order, Ready
-from dwcp_replica.consensus.replica import EngineStatus, Replica
-from dwcp_runtime.wire.epochs import (
+from dwcp_protocol.cluster.epochs import (
     EpochBound,
     History,
     Panics,
@@ -28,8 +20,8 @@ from dwcp_runtime.wire.epochs import (
     SlotVote,
     SwitchProof,
 )
-from dwcp_runtime.wire.log import DoubleVote, Equivocation, Fork
-from dwcp_runtime.wire.peer import (
+from dwcp_protocol.cluster.log import DoubleVote, Equivocation, Fork
+from dwcp_protocol.cluster.peer import (
     Bodies,
     Commit,
     Elections,
@@ -41,7 +33,15 @@ from dwcp_runtime.wire.peer import (
     decode_message,
     encode_message,
 )
-from dwcp_runtime.wire.state import FetchCheckpoint, StableCheckpoint, StateChunk
+from dwcp_protocol.cluster.state import FetchCheckpoint, StableCheckpoint, StateChunk
+from dwcp_protocol.messages.chain import Certificate, EntryHeader, vote_signing_bytes
+from dwcp_protocol.messages.constants import CLUSTER_VERSION
+from dwcp_protocol.messages.epoch_chain import RecordChain, RecordsPage
+from dwcp_protocol.messages.forged_answer import ForgedAnswer
+from dwcp_protocol.messages.records import Protocol, scope_of
+from dwcp_protocol.messages.sites import SitesOrder
+from dwcp_replica.consensus.effects import Alarm, FromPeer, MessageRefused, Order, Ready
+from dwcp_replica.consensus.replica import EngineStatus, Replica
 from dwcp_sim.bugs.bug_hunt import Setting
 from dwcp_sim.faults import Cut
 from dwcp_sim.liars.mutation import mutated as field_mutated

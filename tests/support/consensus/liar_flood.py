@@ -20,8 +20,8 @@ from typing import cast
 import click
 import msgspec
 
+from dwcp_protocol.cluster.peer import PeerMessage, decode_message, encode_message
 from dwcp_replica.consensus.effects import EVERYONE, Outbound
-from dwcp_runtime.wire.peer import PeerMessage, decode_message, encode_message
 from dwcp_sim.liars.improvise import Improvise
 from dwcp_sim.world.liar import Context
 from dwcp_sim.world.network import World

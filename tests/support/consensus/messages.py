@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp.wire.chain import Certificate, EntryHeader
-from dwcp.wire.records import scope_of
+from dwcp_protocol.cluster.log import Entry, Equivocation
+from dwcp_protocol.cluster.peer import Entries
+from dwcp_protocol.messages.chain import Certificate, EntryHeader
+from dwcp_protocol.messages.records import scope_of
 from dwcp_replica.consensus.effects import (
     CertificateRecord,
     EntryRecord,
 )
-from dwcp_runtime.wire.log import Entry, Equivocation
-from dwcp_runtime.wire.peer import Entries
 from support.consensus.conversation import Conversation
 
 

@@ -12,10 +12,10 @@ from itertools import product
 
 import msgspec
 
-from dwcp.wire.chain import Certificate
+from dwcp_protocol.cluster.peer import Append, PeerMessage, PreVote, VoteRequest
+from dwcp_protocol.messages.chain import Certificate
 from dwcp_replica.consensus.effects import FromPeer, Ready, TermRecord
 from dwcp_replica.consensus.replica import Replica
-from dwcp_runtime.wire.peer import Append, PeerMessage, PreVote, VoteRequest
 from dwcp_sim.explore.fingerprint import Fingerprints
 from support.consensus.conversation import core_of
 

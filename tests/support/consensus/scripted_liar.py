@@ -6,12 +6,8 @@ from collections.abc import Callable
 
 import msgspec
 
-from dwcp.wire.chain import EntryHeader, vote_signing_bytes
-from dwcp.wire.envelope import Envelope
-from dwcp.wire.records import scope_of
-from dwcp_replica.consensus.effects import Submit
-from dwcp_runtime.wire.log import Batch, Entry, batch_digest
-from dwcp_runtime.wire.peer import (
+from dwcp_protocol.cluster.log import Batch, Entry, batch_digest
+from dwcp_protocol.cluster.peer import (
     Bodies,
     Commit,
     FetchBodies,
@@ -22,6 +18,10 @@ from dwcp_runtime.wire.peer import (
     ViewCertificate,
     ViewChange,
 )
+from dwcp_protocol.messages.chain import EntryHeader, vote_signing_bytes
+from dwcp_protocol.messages.envelope import Envelope
+from dwcp_protocol.messages.records import scope_of
+from dwcp_replica.consensus.effects import Submit
 from support.consensus.conversation import Conversation
 
 

@@ -7,11 +7,12 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from dwcp.wire.constants import VALID_MS
-from dwcp.wire.records import NO_ADMIN, AdminChange, EpochRecord, Member, ModePolicy
-from dwcp.wire.rights import ALL_RIGHTS
-from dwcp.wire.signing import ZERO_HASH, digest
-from dwcp.wire.sites import (
+from dwcp_protocol.cluster.site_rules import order_problem
+from dwcp_protocol.messages.constants import VALID_MS
+from dwcp_protocol.messages.records import NO_ADMIN, AdminChange, EpochRecord, Member, ModePolicy
+from dwcp_protocol.messages.rights import ALL_RIGHTS
+from dwcp_protocol.messages.signing import ZERO_HASH, digest
+from dwcp_protocol.messages.sites import (
     Approval,
     Policy,
     Prefix,
@@ -24,7 +25,6 @@ from dwcp.wire.sites import (
     sites_of,
 )
 from dwcp_replica.consensus.effects import Order
-from dwcp_runtime.wire.site_rules import order_problem
 from dwcp_sim.world.crypto import HashSigner
 from support.consensus.conversation import Conversation
 

@@ -5,9 +5,11 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp.wire.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
-from dwcp.wire.operations import OpenSession, Operation, PutRequest
-from dwcp.wire.records import Protocol
+from dwcp_protocol.cluster.log import Entry, decode_batch
+from dwcp_protocol.cluster.peer import PeerMessage
+from dwcp_protocol.messages.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
+from dwcp_protocol.messages.operations import OpenSession, Operation, PutRequest
+from dwcp_protocol.messages.records import Protocol
 from dwcp_replica.consensus.effects import (
     Applied,
     CheckpointStable,
@@ -22,8 +24,6 @@ from dwcp_replica.consensus.replica import Replica
 from dwcp_replica.consensus.restore import OwnState
 from dwcp_replica.store.checkpoint_store import CheckpointStore
 from dwcp_replica.store.store import Store
-from dwcp_runtime.wire.log import Entry, decode_batch
-from dwcp_runtime.wire.peer import PeerMessage
 from dwcp_sim.world.memory_records import MemoryRecords, MemoryView
 from support.consensus.conversation import Conversation
 

@@ -24,7 +24,7 @@ from support.replica.ports import free_port
 from support.wait import until_sync
 
 ROOT = Path(__file__).resolve().parents[3]
-SOURCES = ROOT / "operator/console"
+SOURCES = ROOT / "console/page"
 DWCP = [sys.executable, "-c", "from dwcp_cli import main; main()"]
 WITH_FAULTS = """
 from dwcp_cli import main

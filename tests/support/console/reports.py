@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from dwcp.wire.status import PeerView, StatusView
 from dwcp_console.overview import Observation, Overview, overview
+from dwcp_protocol.messages.status import PeerView, StatusView
 from support.client.members import Members
 
 RECORD = Members().genesis

@@ -11,9 +11,9 @@ from random import Random
 
 import msgspec
 
-from dwcp.crdt import Operation
-from dwcp.wire.constants import MAX_DEPTH
-from dwcp.wire.documents.operations import (
+from dwcp_protocol.crdt import Operation
+from dwcp_protocol.messages.constants import MAX_DEPTH
+from dwcp_protocol.messages.documents.operations import (
     Add,
     Assign,
     DeleteElements,

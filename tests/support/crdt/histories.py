@@ -6,8 +6,8 @@ import hashlib
 from contextlib import suppress
 from random import Random
 
-from dwcp.crdt import BadEdit, Document
-from dwcp.wire.documents.operations import Operation
+from dwcp_protocol.crdt import BadEdit, Document
+from dwcp_protocol.messages.documents.operations import Operation
 from support.crdt.people import document, signers
 
 KINDS = ("text", "list", "counter", "set", "register", "map")

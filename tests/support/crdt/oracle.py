@@ -12,7 +12,7 @@ from typing import Any, ClassVar
 
 import msgspec
 
-from dwcp.wire.documents.operations import (
+from dwcp_protocol.messages.documents.operations import (
     Add,
     Assign,
     Discard,

@@ -7,11 +7,15 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import cache
 
-from dwcp.crdt import Document, Rules
-from dwcp.crdt.coverage import dot_of
-from dwcp.identity import Ed25519Signer, Ed25519Verifier
-from dwcp.wire.decoders import decoder_of
-from dwcp.wire.documents.operations import Operation, SyncMessage, decode_operation_header
+from dwcp_protocol.crdt import Document, Rules
+from dwcp_protocol.crdt.coverage import dot_of
+from dwcp_protocol.messages.decoders import decoder_of
+from dwcp_protocol.messages.documents.operations import (
+    Operation,
+    SyncMessage,
+    decode_operation_header,
+)
+from dwcp_runtime.identity import Ed25519Signer, Ed25519Verifier
 
 GENESIS = b"g" * 32
 decode_sync_message = decoder_of(SyncMessage)

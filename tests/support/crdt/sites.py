@@ -7,12 +7,11 @@ from itertools import count
 
 from msgspec.structs import replace
 
-from dwcp.crdt import Document, Operation, Rules
-from dwcp.identity import Ed25519Signer, Ed25519Verifier
-from dwcp.wire.records import EpochRecord, Settings
-from dwcp.wire.rights import ALL_RIGHTS, ClientRights
-from dwcp.wire.signing import ZERO_HASH
-from dwcp.wire.sites import (
+from dwcp_protocol.crdt import Document, Operation, Rules
+from dwcp_protocol.messages.records import EpochRecord, Settings
+from dwcp_protocol.messages.rights import ALL_RIGHTS, ClientRights
+from dwcp_protocol.messages.signing import ZERO_HASH
+from dwcp_protocol.messages.sites import (
     Approval,
     Policy,
     Prefix,
@@ -22,6 +21,7 @@ from dwcp.wire.sites import (
     SiteMember,
     Sites,
 )
+from dwcp_runtime.identity import Ed25519Signer, Ed25519Verifier
 from support.client.members import signer
 
 SITES = ("paris", "ohio", "tokyo", "perth")

@@ -7,13 +7,13 @@ from pathlib import Path
 
 import msgspec
 
-from dwcp.wire.chain import EntryHeader
+from dwcp_protocol.cluster.log import Entry
+from dwcp_protocol.messages.chain import EntryHeader
 from dwcp_replica.consensus.effects import EnteredRecord, EntryRecord, Record
 from dwcp_replica.durable.archive import Archived
 from dwcp_replica.durable.recovery import Damage, segment_path
 from dwcp_replica.durable.segment import read_payloads
 from dwcp_replica.durable.wal import Wal
-from dwcp_runtime.wire.log import Entry
 
 BINDING = b"m" * 32
 ENTERED = EnteredRecord(1, bytes(32))

@@ -26,10 +26,9 @@ from typing import Final
 import msgspec
 import pytest
 
-from dwcp.crdt.document import Dump
-from dwcp.documents.file import DocumentFile
-from dwcp.wire.records import SignedGenesis
-from dwcp.wire.status import EvidenceView
+from dwcp_protocol.crdt.document import Dump
+from dwcp_protocol.messages.records import SignedGenesis
+from dwcp_protocol.messages.status import EvidenceView
 from dwcp_replica.durable.archive import Archive
 from dwcp_replica.durable.datadir import DataDirectory
 from dwcp_replica.durable.document_file import MemberDocumentFile
@@ -38,6 +37,7 @@ from dwcp_replica.durable.proofs import ProofArchive
 from dwcp_replica.durable.state_files import StateDirectory
 from dwcp_replica.durable.wal import Wal
 from dwcp_replica.node.engine.log_compactor import LogCompactor
+from dwcp_runtime.documents.file import DocumentFile
 from support.durable.forgetful_disk import Program, Promises, run
 from support.durable.logs import (
     entry_record,

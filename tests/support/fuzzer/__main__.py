@@ -9,7 +9,7 @@ from collections import Counter
 
 import click
 
-from dwcp_runtime.garbage_collection import collect_rarely
+from dwcp_runtime.server.garbage_collection import collect_rarely
 from dwcp_sim.command import commit
 from support.fuzzer.report import Report
 from support.fuzzer.rounds import TARGETS, run_round

@@ -10,10 +10,10 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from dwcp.keys import key_range
-from dwcp.wire import operations as wire
-from dwcp.wire.envelope import Envelope, EnvelopeBody
-from dwcp.wire.reports import LeaseVote
+from dwcp_protocol.keys import key_range
+from dwcp_protocol.messages import operations as wire
+from dwcp_protocol.messages.envelope import Envelope, EnvelopeBody
+from dwcp_protocol.messages.reports import LeaseVote
 from dwcp_replica.store.kv.limits import KeyLimits
 from support.fuzzer import store
 from support.fuzzer.report import Report, brief

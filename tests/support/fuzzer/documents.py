@@ -14,12 +14,11 @@ from typing import Any, Final, get_args
 
 import msgspec
 
-from dwcp.crdt import Document, Resolutions, Rules, show
-from dwcp.crdt.authors import EpochAuthors
-from dwcp.crdt.image import decode_image
-from dwcp.documents.strategies import choose
-from dwcp.wire.constants import MAX_EDITS, MAX_HEADS, MAX_OPERATION_BYTES
-from dwcp.wire.documents.operations import (
+from dwcp_protocol.crdt import Document, Resolutions, Rules, show
+from dwcp_protocol.crdt.authors import EpochAuthors
+from dwcp_protocol.crdt.image import decode_image
+from dwcp_protocol.messages.constants import MAX_EDITS, MAX_HEADS, MAX_OPERATION_BYTES
+from dwcp_protocol.messages.documents.operations import (
     ROOT,
     DeleteElements,
     Edit,
@@ -29,7 +28,8 @@ from dwcp.wire.documents.operations import (
     OperationBody,
     operation_signing_bytes,
 )
-from dwcp.wire.documents.strategies import StrategyName, StrategyRule, rule_problem
+from dwcp_protocol.messages.documents.strategies import StrategyName, StrategyRule, rule_problem
+from dwcp_runtime.documents.strategies import choose
 from support.client.members import Members, signer
 from support.crdt.people import dots
 from support.fuzzer.report import Report, always

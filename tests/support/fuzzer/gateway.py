@@ -23,9 +23,9 @@ import grpc
 from google.protobuf.message import Message
 
 from dwcp.client import Client
-from dwcp.keys import prefix_end
-from dwcp.wire.codes import Code
 from dwcp_gateway.services.methods import METHODS, Method
+from dwcp_protocol.keys import prefix_end
+from dwcp_protocol.messages.codes import Code
 from support.fuzzer import differences
 from support.fuzzer.differences import Error
 from support.fuzzer.report import Report, RoundOver, Step, brief

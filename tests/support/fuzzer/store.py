@@ -18,17 +18,31 @@ from typing import Any, Final, get_args
 import msgspec
 from msgspec.structs import replace
 
-from dwcp.wire import audit, sites
-from dwcp.wire import operations as wire
-from dwcp.wire.codes import Code
-from dwcp.wire.constants import CLIENT_PREFIXES_MAX, MAX_ENVELOPE_BYTES, MAX_ENVELOPE_OPERATIONS
-from dwcp.wire.envelope import Envelope, EnvelopeBody, decode_body, decode_results
-from dwcp.wire.operations import reads_only
-from dwcp.wire.query import Query, QueryBody
-from dwcp.wire.records import NO_ADMIN, AdminChange, scope_of
-from dwcp.wire.reports import DiskReport, FailureReport
-from dwcp.wire.rights import ALL_RIGHTS, NO_RIGHTS, ClientRights
-from dwcp.wire.watch import LAST, Pull
+from dwcp_protocol.cluster.log import Batch
+from dwcp_protocol.cluster.switch import (
+    AdminSwitch,
+    RequestedSwitch,
+    SitesSwitch,
+    Switch,
+    SwitchRequest,
+    VersionOffer,
+    VersionSwitch,
+)
+from dwcp_protocol.messages import audit, sites
+from dwcp_protocol.messages import operations as wire
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.constants import (
+    CLIENT_PREFIXES_MAX,
+    MAX_ENVELOPE_BYTES,
+    MAX_ENVELOPE_OPERATIONS,
+)
+from dwcp_protocol.messages.envelope import Envelope, EnvelopeBody, decode_body, decode_results
+from dwcp_protocol.messages.operations import reads_only
+from dwcp_protocol.messages.query import Query, QueryBody
+from dwcp_protocol.messages.records import NO_ADMIN, AdminChange, scope_of
+from dwcp_protocol.messages.reports import DiskReport, FailureReport
+from dwcp_protocol.messages.rights import ALL_RIGHTS, NO_RIGHTS, ClientRights
+from dwcp_protocol.messages.watch import LAST, Pull
 from dwcp_replica.consensus.epochs.records import next_record
 from dwcp_replica.consensus.log.certificates import Membership
 from dwcp_replica.consensus.log.chain import LogBranch, Point
@@ -40,16 +54,6 @@ from dwcp_replica.node.clients.read_queue import read_query
 from dwcp_replica.node.orders import order_fault
 from dwcp_replica.store.kv.watch_events import read_page, trimmed
 from dwcp_replica.store.store import Store
-from dwcp_runtime.wire.log import Batch
-from dwcp_runtime.wire.switch import (
-    AdminSwitch,
-    RequestedSwitch,
-    SitesSwitch,
-    Switch,
-    SwitchRequest,
-    VersionOffer,
-    VersionSwitch,
-)
 from support.client.members import Members, signer
 from support.client_changes import read_write
 from support.fuzzer.report import Report, always, brief

@@ -15,7 +15,7 @@ import aiohttp
 from cryptography.hazmat.primitives.asymmetric.rsa import generate_private_key
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from dwcp.net.http import Connector
+from dwcp_runtime.net.http import Connector
 from support.replica.ports import free_port
 from support.wait import until
 

@@ -9,7 +9,7 @@ from typing import Any
 import grpc
 
 from dwcp_gateway.proto import rpc_pb2 as pb
-from dwcp_runtime.certificates import TlsFiles
+from dwcp_runtime.tls.certificates import TlsFiles
 
 WAIT_S = 20
 

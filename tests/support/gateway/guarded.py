@@ -14,8 +14,6 @@ import aiohttp
 import msgspec
 
 from dwcp.client import Client
-from dwcp.net.http import Connector
-from dwcp.wire.codes import Code
 from dwcp_console.server import PREFIX, Console
 from dwcp_console.site import GatewayHost
 from dwcp_gateway.auth import passwords
@@ -25,7 +23,9 @@ from dwcp_gateway.http.server import JsonServer
 from dwcp_gateway.limits import GatewayLimits
 from dwcp_gateway.metrics import GatewayMetrics
 from dwcp_gateway.port import open_port, url_of
-from dwcp_runtime.certificates import TlsFiles
+from dwcp_protocol.messages.codes import Code
+from dwcp_runtime.net.http import Connector
+from dwcp_runtime.tls.certificates import TlsFiles
 from support.client.loopback import Loopback
 from support.client.members import signer
 from support.client_changes import read_write

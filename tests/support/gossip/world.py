@@ -14,11 +14,11 @@ from random import Random
 
 import msgspec
 
-from dwcp.crdt import Document, DocumentStore, Operation, document_of
-from dwcp.wire.documents.gossip import Push
+from dwcp_protocol.cluster.gossip import GossipMessage, decode_frame
+from dwcp_protocol.crdt import Document, DocumentStore, Operation, document_of
+from dwcp_protocol.messages.documents.gossip import Push
 from dwcp_replica.documents import Gossip
 from dwcp_replica.documents.gossip import CLIENTS
-from dwcp_runtime.wire.gossip import GossipMessage, decode_frame
 from support.crdt.people import rules
 
 RESEND_MS = 250

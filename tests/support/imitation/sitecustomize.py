@@ -3,8 +3,8 @@
     DWCP_IMITATE=darwin PYTHONPATH="$PWD/tests/support/imitation" make demo test
 
 It hides the calls that the other system lacks, and builds that system's own calls from Linux's.
-Only `dwcp.system` sees another `sys.platform`: libraries keep using Linux. If DWCP_FULL_SYNCS names
-a file, each F_FULLFSYNC adds the synced path to it.
+Only `dwcp_runtime.system` sees another `sys.platform`: libraries keep using Linux. If
+DWCP_FULL_SYNCS names a file, each F_FULLFSYNC adds the synced path to it.
 """
 
 from __future__ import annotations
@@ -143,7 +143,7 @@ def imitate(platform: str) -> None:
     {"darwin": imitate_macos, "win32": imitate_windows}[platform]()
     sys.platform = platform
     try:
-        system = importlib.import_module("dwcp.system")
+        system = importlib.import_module("dwcp_runtime.system")
     finally:
         sys.platform = "linux"
         sys.modules.pop("msvcrt", None)  # libraries would take it as a sign of Windows

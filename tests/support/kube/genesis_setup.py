@@ -8,16 +8,6 @@ from typing import cast
 import aiohttp
 import msgspec
 
-from dwcp.identity import Ed25519Signer
-from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain, slot_signing_bytes, successor
-from dwcp.wire.records import (
-    EpochRecord,
-    Identity,
-    Member,
-    SignedGenesis,
-    genesis_signing_bytes,
-    scope_of,
-)
 from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.keys import Keyring
 from dwcp_operator.cluster.metrics import OperatorMetrics
@@ -27,7 +17,22 @@ from dwcp_operator.kube.events import Events
 from dwcp_operator.kube.objects.pod import PodSettings
 from dwcp_operator.kube.platform import KubePlatform, KubeSettings
 from dwcp_operator.kube.writer import Writer
-from dwcp_runtime.wire.epochs import VoteSig
+from dwcp_protocol.cluster.epochs import VoteSig
+from dwcp_protocol.messages.epoch_chain import (
+    CertifiedRecord,
+    RecordChain,
+    slot_signing_bytes,
+    successor,
+)
+from dwcp_protocol.messages.records import (
+    EpochRecord,
+    Identity,
+    Member,
+    SignedGenesis,
+    genesis_signing_bytes,
+    scope_of,
+)
+from dwcp_runtime.identity import Ed25519Signer
 from support.client_specs import with_all_rights
 from support.kube.apiserver import ApiServer
 from support.kube.subjects import resource

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from dwcp.wire.constants import CLUSTER_VERSION
-from dwcp.wire.status import StoreView
 from dwcp_operator.plan.observation import Report
+from dwcp_protocol.messages.constants import CLUSTER_VERSION
+from dwcp_protocol.messages.status import StoreView
 
 _HEALTHY = Report(
     cluster_version=CLUSTER_VERSION,

@@ -7,23 +7,23 @@ from typing import Any
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from dwcp.wire import audit, reports
-from dwcp.wire import operations as wire
-from dwcp.wire.accounts import AccountsGetRequest, AccountsSetRequest
-from dwcp.wire.constants import BEHIND_MS, INHERITED_MS
-from dwcp.wire.documents import names, strategies
-from dwcp.wire.documents.frontiers import (
+from dwcp_protocol.cluster.log import Batch
+from dwcp_protocol.messages import audit, reports
+from dwcp_protocol.messages import operations as wire
+from dwcp_protocol.messages.accounts import AccountsGetRequest, AccountsSetRequest
+from dwcp_protocol.messages.constants import BEHIND_MS, INHERITED_MS
+from dwcp_protocol.messages.documents import names, strategies
+from dwcp_protocol.messages.documents.frontiers import (
     Frontier,
     FrontierGetRequest,
     FrontierVote,
     FrontierVoteBatch,
 )
-from dwcp.wire.documents.operations import Operation
-from dwcp.wire.operations import PutRequest as Put
-from dwcp.wire.records import ClientIdentity, MachineSetting, ModePolicy
-from dwcp.wire.rights import ALL_RIGHTS
-from dwcp.wire.sites import Prefix
-from dwcp_runtime.wire.log import Batch
+from dwcp_protocol.messages.documents.operations import Operation
+from dwcp_protocol.messages.operations import PutRequest as Put
+from dwcp_protocol.messages.records import ClientIdentity, MachineSetting, ModePolicy
+from dwcp_protocol.messages.rights import ALL_RIGHTS
+from dwcp_protocol.messages.sites import Prefix
 from support.logs.keys import delete, puts, wide_txn
 from support.logs.recorder import KIB, MIB, SIGNATURE, Recorder
 from support.store.sites import SITES, client, key_of, with_sites

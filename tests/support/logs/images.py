@@ -9,8 +9,8 @@ from typing import Final
 
 from msgspec import Struct, msgpack
 
-from dwcp.wire.documents.frontiers import image_digest
-from dwcp.wire.documents.operations import Operation
+from dwcp_protocol.messages.documents.frontiers import image_digest
+from dwcp_protocol.messages.documents.operations import Operation
 from support.crdt.histories import random_edit
 from support.crdt.people import document, signers
 

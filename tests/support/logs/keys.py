@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from dwcp.keys import prefix_end
-from dwcp.wire import operations as wire
-from dwcp.wire.audit import TrailRequest
-from dwcp.wire.operations import DeleteRangeRequest as Delete
-from dwcp.wire.operations import PutRequest as Put
-from dwcp.wire.operations import RangeRequest as Range
-from dwcp.wire.operations import TxnRequest as Txn
-from dwcp.wire.reports import LeaseVote
+from dwcp_protocol.keys import prefix_end
+from dwcp_protocol.messages import operations as wire
+from dwcp_protocol.messages.audit import TrailRequest
+from dwcp_protocol.messages.operations import DeleteRangeRequest as Delete
+from dwcp_protocol.messages.operations import PutRequest as Put
+from dwcp_protocol.messages.operations import RangeRequest as Range
+from dwcp_protocol.messages.operations import TxnRequest as Txn
+from dwcp_protocol.messages.reports import LeaseVote
 from support.logs.recorder import KIB, MIB, Recorder
 
 

@@ -10,10 +10,10 @@ from typing import Final
 
 from msgspec import Struct, msgpack
 
-from dwcp.wire.records import EpochRecord
+from dwcp_protocol.cluster.log import decode_batch
+from dwcp_protocol.messages.records import EpochRecord
 from dwcp_replica.store.checkpoint_store import CheckpointStore
 from dwcp_replica.store.store import Outcome, Store
-from dwcp_runtime.wire.log import decode_batch
 from dwcp_sim.world.memory_records import MemoryRecords
 from support.logs.machine import DeliberateError
 

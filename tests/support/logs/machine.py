@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dwcp.machine import CommandRefusedError, Machine, Moment
+from dwcp_protocol.machine import CommandRefusedError, Machine, Moment
 
 
 class DeliberateError(Exception):

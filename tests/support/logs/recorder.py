@@ -9,14 +9,14 @@ from typing import Any, Final
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from dwcp.wire import operations as wire
-from dwcp.wire.constants import CLUSTER_VERSION
-from dwcp.wire.envelope import Envelope, EnvelopeBody, decode_body, decode_results
-from dwcp.wire.records import ClientIdentity, EpochRecord
-from dwcp.wire.rights import ALL_RIGHTS, NO_RIGHTS, ClientRights
+from dwcp_protocol.cluster.log import Batch
+from dwcp_protocol.cluster.switch import AdminOrder, AdminSwitch
+from dwcp_protocol.messages import operations as wire
+from dwcp_protocol.messages.constants import CLUSTER_VERSION
+from dwcp_protocol.messages.envelope import Envelope, EnvelopeBody, decode_body, decode_results
+from dwcp_protocol.messages.records import ClientIdentity, EpochRecord
+from dwcp_protocol.messages.rights import ALL_RIGHTS, NO_RIGHTS, ClientRights
 from dwcp_replica.store.store import Store
-from dwcp_runtime.wire.log import Batch
-from dwcp_runtime.wire.switch import AdminOrder, AdminSwitch
 from support.logs.log import Entry, Log, Player
 from support.store.driver import GENESIS, NOW_MS
 from support.store.sites import key_of

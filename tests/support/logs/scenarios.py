@@ -7,8 +7,8 @@ from itertools import islice
 from random import Random
 from typing import Any, Final, get_args
 
-from dwcp.wire import operations as wire
-from dwcp.wire.reports import DiskReport, FailureReport
+from dwcp_protocol.messages import operations as wire
+from dwcp_protocol.messages.reports import DiskReport, FailureReport
 from support.fuzzer.store import ENDS, FREQUENT, KEYS, REVISIONS
 from support.fuzzer.values import Values, dealt
 from support.logs import cluster, keys, sessions

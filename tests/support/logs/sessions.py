@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from dwcp.wire import operations as wire
-from dwcp.wire.envelope import Envelope, EnvelopeBody, decode_body
-from dwcp.wire.operations import PutRequest as Put
-from dwcp.wire.operations import RangeRequest as Range
-from dwcp.wire.reports import DiskReport
+from dwcp_protocol.messages import operations as wire
+from dwcp_protocol.messages.envelope import Envelope, EnvelopeBody, decode_body
+from dwcp_protocol.messages.operations import PutRequest as Put
+from dwcp_protocol.messages.operations import RangeRequest as Range
+from dwcp_protocol.messages.reports import DiskReport
 from support.logs.recorder import KIB, MIB, SIGNATURE, Recorder, envelope
 from support.store.sites import key_of
 

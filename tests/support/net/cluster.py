@@ -9,9 +9,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Self
 
-from dwcp.identity import Ed25519Signer, Ed25519Verifier
-from dwcp.wire.constants import CLUSTER_VERSION
-from dwcp.wire.records import EpochRecord, Member, Settings, start_hash
+from dwcp_protocol.cluster.links import Frame
+from dwcp_protocol.messages.constants import CLUSTER_VERSION
+from dwcp_protocol.messages.records import EpochRecord, Member, Settings, start_hash
 from dwcp_replica.net.dialer import PeerDialer
 from dwcp_replica.net.hello import (
     HELLO_TIMEOUT_S,
@@ -20,13 +20,13 @@ from dwcp_replica.net.hello import (
 )
 from dwcp_replica.net.roster import Roster
 from dwcp_replica.net.server import PeerServer
-from dwcp_runtime.certificates import TlsFiles
-from dwcp_runtime.self_signed import (
+from dwcp_runtime.identity import Ed25519Signer, Ed25519Verifier
+from dwcp_runtime.tls.certificates import TlsFiles
+from dwcp_runtime.tls.self_signed import (
     certificate_fingerprint,
     make_certificate_pem,
     make_key_pem,
 )
-from dwcp_runtime.wire.links import Frame
 from support.replica.ports import free_port
 
 

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final, NamedTuple
 
-from dwcp.wire.constants import CLUSTER_VERSION
+from dwcp_protocol.messages.constants import CLUSTER_VERSION
 from support.rehearsal import manifests
 from support.rehearsal.customer import CLUSTER, TIMEOUT, Customer
 from support.rehearsal.manifests import ARCHIVE, AUDITOR, NAME, Object

@@ -10,7 +10,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from dwcp_runtime.certificates import TlsFiles
+from dwcp_runtime.tls.certificates import TlsFiles
 
 
 class Authority:

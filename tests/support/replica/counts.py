@@ -10,14 +10,14 @@ from typing import Any
 
 import pytest
 
-from dwcp import system
-from dwcp.identity import Ed25519Signer, Ed25519Verifier
-from dwcp.limits.channel import Channel
+from dwcp_protocol.limits.channel import Channel
 from dwcp_replica.api import connect, reply_routes
 from dwcp_replica.consensus.effects import Tick
 from dwcp_replica.consensus.replica import Replica
 from dwcp_replica.net import dialer
-from dwcp_runtime.frame_socket import FrameSocket
+from dwcp_runtime import system
+from dwcp_runtime.identity import Ed25519Signer, Ed25519Verifier
+from dwcp_runtime.server.frame_socket import FrameSocket
 
 
 class Counts:

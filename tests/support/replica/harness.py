@@ -30,12 +30,12 @@ import aiohttp
 import msgspec
 
 from dwcp._session.reply_checker import ReplyChecker
-from dwcp.identity import Ed25519Signer, Ed25519Verifier
-from dwcp.limits import Limit
-from dwcp.net.http import Connector
-from dwcp.wire.committed_reply import Committed
-from dwcp.wire.constants import CLUSTER_VERSION
-from dwcp.wire.envelope import (
+from dwcp_protocol.cluster.rekey import NextKey, request_key
+from dwcp_protocol.cluster.switch import AdminOrder
+from dwcp_protocol.limits import Limit
+from dwcp_protocol.messages.committed_reply import Committed
+from dwcp_protocol.messages.constants import CLUSTER_VERSION
+from dwcp_protocol.messages.envelope import (
     BusyReply,
     Envelope,
     EnvelopeBody,
@@ -45,8 +45,14 @@ from dwcp.wire.envelope import (
     envelope_signing_bytes,
     reply_signing_bytes,
 )
-from dwcp.wire.epoch_chain import Invitation, PackedRecords, RecordChain, RecordsPage, sign_anchor
-from dwcp.wire.operations import (
+from dwcp_protocol.messages.epoch_chain import (
+    Invitation,
+    PackedRecords,
+    RecordChain,
+    RecordsPage,
+    sign_anchor,
+)
+from dwcp_protocol.messages.operations import (
     OpenSession,
     Operation,
     PutRequest,
@@ -54,8 +60,8 @@ from dwcp.wire.operations import (
     Result,
     SessionOpened,
 )
-from dwcp.wire.query import Query, QueryBody, QueryReply, query_signing_bytes
-from dwcp.wire.records import (
+from dwcp_protocol.messages.query import Query, QueryBody, QueryReply, query_signing_bytes
+from dwcp_protocol.messages.records import (
     ClientIdentity,
     EpochRecord,
     Identity,
@@ -71,14 +77,14 @@ from dwcp.wire.records import (
     scope_of,
     start_hash,
 )
-from dwcp.wire.rights import ALL_RIGHTS
-from dwcp.wire.signing import ZERO_HASH
+from dwcp_protocol.messages.rights import ALL_RIGHTS
+from dwcp_protocol.messages.signing import ZERO_HASH
 from dwcp_replica.limits import NodeLimits
 from dwcp_replica.node.config import Address, NodeConfig
 from dwcp_replica.node.process import ReplicaProcess
-from dwcp_runtime.certificates import TlsFiles
-from dwcp_runtime.wire.rekey import NextKey, request_key
-from dwcp_runtime.wire.switch import AdminOrder
+from dwcp_runtime.identity import Ed25519Signer, Ed25519Verifier
+from dwcp_runtime.net.http import Connector
+from dwcp_runtime.tls.certificates import TlsFiles
 from dwcp_sim.clients.admin import NEVER_MS
 from dwcp_torture.lies import STRATEGIES, HookMaker, lying, lying_process
 from dwcp_torture.links import Links

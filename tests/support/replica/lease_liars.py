@@ -15,14 +15,14 @@ from pathlib import Path
 from typing import Any, Final
 
 from dwcp import Client
-from dwcp.wire.envelope import Envelope, decode_body
-from dwcp.wire.operations import LeaseGrantRequest, PutRequest
-from dwcp.wire.records import Protocol, Settings
-from dwcp.wire.reports import LeaseVote
+from dwcp_protocol.cluster.peer import Forward
+from dwcp_protocol.messages.envelope import Envelope, decode_body
+from dwcp_protocol.messages.operations import LeaseGrantRequest, PutRequest
+from dwcp_protocol.messages.records import Protocol, Settings
+from dwcp_protocol.messages.reports import LeaseVote
 from dwcp_replica.consensus.effects import FromPeer, Ready, Submit
 from dwcp_replica.node.running_replica import RunningReplica
 from dwcp_replica.store.member_operations import member_envelope
-from dwcp_runtime.wire.peer import Forward
 from support.consensus.conversation import core_of
 from support.replica.harness import Tasks
 

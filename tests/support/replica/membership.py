@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from dwcp.wire.records import Member
+from dwcp_protocol.messages.records import Member
 from support.replica.harness import Http, Place, RawClient, Tasks
 from support.wait import until
 

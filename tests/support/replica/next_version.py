@@ -5,11 +5,11 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from dwcp.wire.constants import CLUSTER_VERSION
+from dwcp_protocol.messages.constants import CLUSTER_VERSION
 
 
 def with_new_setting(source: str) -> str:
-    """The source of `wire/records.py` in the next cluster version, which adds `lease_ms_max`."""
+    """The source of records.py in the next cluster version, which adds `lease_ms_max`."""
     version = CLUSTER_VERSION + 1
     for anchor, added in {
         "ADDED_IN: Final[dict[str, int]] = {": f'"lease_ms_max": {version}, ',
@@ -40,7 +40,7 @@ def add_resource_fields(package: Path) -> None:
 
 
 def with_next_version(source: str) -> str:
-    """The source of `wire/constants.py` with the next cluster version."""
+    """The source of `messages/constants.py` with the next cluster version."""
     line = f"CLUSTER_VERSION: Final = {CLUSTER_VERSION}"
     assert source.count(line) == 1, line
     return source.replace(line, f"{line} + 1")

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import partial
 
-from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.records import ClientIdentity, Protocol, Settings
-from dwcp.wire.rights import ALL_RIGHTS
-from dwcp.wire.signing import Signer
-from dwcp_runtime.wire.admin_orders import admin_change, signed_order
-from dwcp_runtime.wire.switch import AdminOrder
+from dwcp_protocol.cluster.admin_orders import admin_change, signed_order
+from dwcp_protocol.cluster.switch import AdminOrder
+from dwcp_protocol.messages.epoch_chain import RecordChain
+from dwcp_protocol.messages.records import ClientIdentity, Protocol, Settings
+from dwcp_protocol.messages.rights import ALL_RIGHTS
+from dwcp_protocol.messages.signing import Signer
 from dwcp_sim.clients.admin import NEVER_MS
 
 lasting_order = partial(signed_order, expires_ms=NEVER_MS)

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from dwcp.identity import Ed25519Signer
-from dwcp.wire.constants import SITE_CLIENTS_MAX, VALID_MS
-from dwcp.wire.records import EpochRecord, Member
-from dwcp.wire.rights import ALL_RIGHTS
-from dwcp.wire.sites import (
+from dwcp_protocol.messages.constants import SITE_CLIENTS_MAX, VALID_MS
+from dwcp_protocol.messages.records import EpochRecord, Member
+from dwcp_protocol.messages.rights import ALL_RIGHTS
+from dwcp_protocol.messages.sites import (
     Policy,
     Prefix,
     Site,
@@ -18,6 +17,7 @@ from dwcp.wire.sites import (
     client_claim,
     founding_record,
 )
+from dwcp_runtime.identity import Ed25519Signer
 from support.client.members import signer
 
 NAMES = ("paris", "ohio", "tokyo", "perth")

@@ -12,9 +12,9 @@ from typing import NamedTuple
 import msgspec
 
 from dwcp import Client
-from dwcp.identity import Ed25519Verifier
-from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.records import ModePolicy, Protocol, Settings
+from dwcp_protocol.messages.epoch_chain import RecordChain
+from dwcp_protocol.messages.records import ModePolicy, Protocol, Settings
+from dwcp_runtime.identity import Ed25519Verifier
 from dwcp_torture.links import Links, Pair
 from support.replica.harness import Http, Operator, Place, Processes, free_port
 from support.wait import until

@@ -8,15 +8,15 @@ from pathlib import Path
 
 import msgspec
 
-from dwcp.identity import Ed25519Signer
-from dwcp.wire.constants import CLUSTER_VERSION
-from dwcp.wire.records import ClientIdentity, EpochRecord, Member, Settings, start_hash
-from dwcp.wire.rights import ALL_RIGHTS
+from dwcp_protocol.cluster.peer import PeerMessage, encode_message
+from dwcp_protocol.messages.constants import CLUSTER_VERSION
+from dwcp_protocol.messages.records import ClientIdentity, EpochRecord, Member, Settings, start_hash
+from dwcp_protocol.messages.rights import ALL_RIGHTS
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.durable.datadir import DataDirectory
 from dwcp_replica.node.running_replica import RunningReplica
 from dwcp_replica.node.startup import recover
-from dwcp_runtime.wire.peer import PeerMessage, encode_message
+from dwcp_runtime.identity import Ed25519Signer
 from support.replica.config import config_at
 
 SIGNERS = [Ed25519Signer(bytes([n + 1]) * 32) for n in range(4)]

@@ -23,13 +23,13 @@ from pathlib import Path
 from random import Random
 
 from dwcp import SyncClient
-from dwcp.wire.operations import KeyValue
-from dwcp.wire.quorum import quorum
 from dwcp_cli.common.exit_codes import EXIT_NO_ANSWER
 from dwcp_cli.data.undo import EXIT_KEYS_LEFT
-from dwcp_operator.admin.directory import load_chain
+from dwcp_maintenance.admin.directory import load_chain
+from dwcp_protocol.cluster.verified_history import HISTORY_FILE
+from dwcp_protocol.messages.operations import KeyValue
+from dwcp_protocol.messages.quorum import quorum
 from dwcp_replica.diagnostics.links import fetch_reports
-from dwcp_runtime.wire.verified_history import HISTORY_FILE
 from support.rescue.host import (
     KEEP,
     PATIENCE_S,

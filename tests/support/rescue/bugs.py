@@ -7,9 +7,9 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from dwcp_operator.backups import retention
+from dwcp_maintenance.backups import retention
+from dwcp_maintenance.undo.apply import Undo
 from dwcp_operator.local import switch
-from dwcp_operator.undo.apply import Undo
 
 
 def pruning_only_counts() -> None:

@@ -7,12 +7,12 @@ from typing import Any
 from msgspec.structs import replace
 
 from dwcp import DWCPError
-from dwcp.wire.rights import ALL_RIGHTS, ClientRights
 from dwcp_operator.cluster import genesis
 from dwcp_operator.cluster.clients import Clients
 from dwcp_operator.errors import ActionError
 from dwcp_operator.plan.clients import next_client
 from dwcp_operator.resource.access import ClientSpec
+from dwcp_protocol.messages.rights import ALL_RIGHTS, ClientRights
 
 
 def new_key_keeps_all_rights() -> None:

@@ -17,17 +17,17 @@ from random import Random
 from typing import Any
 
 from dwcp import Client, Ed25519Signer
-from dwcp.directory import read_directory
-from dwcp.rights import DENIED
-from dwcp.wire import operations as wire
-from dwcp.wire.audit import ArchiveListRequest
-from dwcp.wire.records import EpochRecord
+from dwcp.kv.rights import DENIED
 from dwcp_operator.local.apply import apply
 from dwcp_operator.local.layout import Layout, read_supervisor
 from dwcp_operator.local.processes import find_supervisor
 from dwcp_operator.resource.access import rotation_annotation
 from dwcp_operator.resource.manifest import load_manifest
+from dwcp_protocol.messages import operations as wire
+from dwcp_protocol.messages.audit import ArchiveListRequest
+from dwcp_protocol.messages.records import EpochRecord
 from dwcp_replica.store.kv.keystore import KeyStore
+from dwcp_runtime.files.client_directory import read_directory
 from dwcp_sim.world.memory_records import MemoryRecords
 from support.cli.sites import Site, Sites
 

@@ -23,11 +23,12 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from dwcp.wire import operations as ops
-from dwcp.wire.envelope import Envelope, EnvelopeBody
-from dwcp.wire.records import EpochRecord, Settings
-from dwcp.wire.reports import DiskReport, LeaseVote
-from dwcp.wire.watch import LAST, Pull
+from dwcp_protocol.cluster.log import Batch
+from dwcp_protocol.messages import operations as ops
+from dwcp_protocol.messages.envelope import Envelope, EnvelopeBody
+from dwcp_protocol.messages.records import EpochRecord, Settings
+from dwcp_protocol.messages.reports import DiskReport, LeaseVote
+from dwcp_protocol.messages.watch import LAST, Pull
 from dwcp_replica.consensus.transfer.state_transfer import remove_deleted
 from dwcp_replica.durable.state_files import StateDirectory
 from dwcp_replica.store import layout
@@ -36,7 +37,6 @@ from dwcp_replica.store.kv.limits import KeyLimits
 from dwcp_replica.store.kv.watch_events import read_page
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.store import Outcome, Store
-from dwcp_runtime.wire.log import Batch
 from dwcp_sim.world.memory_records import MemoryRecords
 from dwcp_sim.world.process import reraise
 from support.store.driver import GENESIS, NOW_MS

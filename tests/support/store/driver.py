@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp.identity import Ed25519Signer
-from dwcp.wire.constants import CLUSTER_VERSION
-from dwcp.wire.envelope import Envelope, EnvelopeBody, decode_results, envelope_signing_bytes
-from dwcp.wire.operations import OpenSession, Operation, Result, SessionOpened
-from dwcp.wire.records import ClientIdentity, EpochRecord, Member, Settings, start_hash
-from dwcp.wire.rights import ALL_RIGHTS
+from dwcp_protocol.cluster.log import Batch
+from dwcp_protocol.messages.constants import CLUSTER_VERSION
+from dwcp_protocol.messages.envelope import (
+    Envelope,
+    EnvelopeBody,
+    decode_results,
+    envelope_signing_bytes,
+)
+from dwcp_protocol.messages.operations import OpenSession, Operation, Result, SessionOpened
+from dwcp_protocol.messages.records import ClientIdentity, EpochRecord, Member, Settings, start_hash
+from dwcp_protocol.messages.rights import ALL_RIGHTS
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.store import Outcome, Store
-from dwcp_runtime.wire.log import Batch
+from dwcp_runtime.identity import Ed25519Signer
 from dwcp_sim.world.memory_records import MemoryRecords
 from dwcp_sim.world.process import reraise
 

@@ -6,8 +6,8 @@ import operator
 from dataclasses import dataclass, field
 from typing import Any
 
-from dwcp.wire.codes import Code
-from dwcp.wire.operations import (
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.operations import (
     CompactionRequest,
     CompactionResponse,
     Compare,
@@ -32,7 +32,7 @@ from dwcp.wire.operations import (
     TxnRequest,
     TxnResponse,
 )
-from dwcp.wire.reasons import Reason
+from dwcp_protocol.messages.reasons import Reason
 
 COMPACTED = Failure(Code.OUT_OF_RANGE, Reason.COMPACTED)
 FUTURE = Failure(Code.OUT_OF_RANGE, Reason.FUTURE_REVISION)

@@ -8,14 +8,14 @@ from typing import Any
 import msgspec
 import pytest
 
-from dwcp.wire.chain import EntryHeader
-from dwcp.wire.envelope import Envelope, EnvelopeBody
-from dwcp.wire.operations import (
+from dwcp_protocol.cluster.log import Batch, Entry
+from dwcp_protocol.messages.chain import EntryHeader
+from dwcp_protocol.messages.envelope import Envelope, EnvelopeBody
+from dwcp_protocol.messages.operations import (
     Operation,
 )
 from dwcp_replica.store.kv.mvcc import Mvcc
 from dwcp_replica.store.store import Outcome, Store
-from dwcp_runtime.wire.log import Batch, Entry
 from dwcp_sim.world.memory_records import MemoryRecords
 from support.store.driver import GENESIS, NOW_MS, envelope, open_envelope, results_of
 from support.store.machines import with_machine

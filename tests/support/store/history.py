@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp.wire.envelope import Envelope, EnvelopeBody
-from dwcp.wire.operations import (
+from dwcp_protocol.messages.envelope import Envelope, EnvelopeBody
+from dwcp_protocol.messages.operations import (
     CloseSession,
     CompactionRequest,
     Compare,
@@ -15,7 +15,7 @@ from dwcp.wire.operations import (
     RangeRequest,
     TxnRequest,
 )
-from dwcp.wire.reports import LeaseVote
+from dwcp_protocol.messages.reports import LeaseVote
 from support.store.driver import BOB, GENESIS, Driver, envelope
 
 PUT = PutRequest(b"k", b"v")

@@ -6,7 +6,7 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from dwcp.wire.operations import (
+from dwcp_protocol.messages.operations import (
     CompactionRequest,
     Compare,
     DeleteRangeRequest,
@@ -19,7 +19,7 @@ from dwcp.wire.operations import (
     RangeRequest,
     TxnRequest,
 )
-from dwcp.wire.rights import ALL_RIGHTS, NO_RIGHTS, ClientRights
+from dwcp_protocol.messages.rights import ALL_RIGHTS, NO_RIGHTS, ClientRights
 from dwcp_replica.store.kv import operations
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.kv.limits import KeyLimits

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dwcp.wire.reports import LeaseVote
+from dwcp_protocol.messages.reports import LeaseVote
 from dwcp_replica.store.kv.keystore import KeyStore
 
 

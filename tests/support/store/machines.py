@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from dwcp.machine import CommandRefusedError, Machine, Moment
-from dwcp.wire.records import EpochRecord, MachineSetting
+from dwcp_protocol.machine import CommandRefusedError, Machine, Moment
+from dwcp_protocol.messages.records import EpochRecord, MachineSetting
 
 
 class Tally(Machine):

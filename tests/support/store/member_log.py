@@ -6,16 +6,16 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from dwcp.wire.envelope import Envelope, EnvelopeBody, decode_results
-from dwcp.wire.operations import (
+from dwcp_protocol.cluster.log import Batch
+from dwcp_protocol.messages.envelope import Envelope, EnvelopeBody, decode_results
+from dwcp_protocol.messages.operations import (
     OpenSession,
     Operation,
     Result,
 )
-from dwcp.wire.records import EpochRecord, Member, ModePolicy, Settings
-from dwcp.wire.reports import NetworkReport
+from dwcp_protocol.messages.records import EpochRecord, Member, ModePolicy, Settings
+from dwcp_protocol.messages.reports import NetworkReport
 from dwcp_replica.store.store import Store
-from dwcp_runtime.wire.log import Batch
 from dwcp_sim.world.memory_records import MemoryRecords
 from support.store.driver import ALICE, BOB, GENESIS, NOW_MS
 

@@ -8,12 +8,12 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from dwcp.wire.envelope import Envelope, EnvelopeBody
-from dwcp.wire.operations import OpenSession
-from dwcp.wire.records import ClientIdentity, EpochRecord
-from dwcp.wire.rights import ALL_RIGHTS
-from dwcp.wire.signing import ZERO_HASH, digest
-from dwcp.wire.sites import Policy, Prefix, Site, SiteClient, SiteList, Sites
+from dwcp_protocol.messages.envelope import Envelope, EnvelopeBody
+from dwcp_protocol.messages.operations import OpenSession
+from dwcp_protocol.messages.records import ClientIdentity, EpochRecord
+from dwcp_protocol.messages.rights import ALL_RIGHTS
+from dwcp_protocol.messages.signing import ZERO_HASH, digest
+from dwcp_protocol.messages.sites import Policy, Prefix, Site, SiteClient, SiteList, Sites
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.store import Store
 from dwcp_sim.world.memory_records import MemoryRecords

@@ -6,7 +6,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from dwcp.wire.records import Settings
+from dwcp_protocol.messages.records import Settings
 from dwcp_replica.store.kv.limits import KeyLimits
 from dwcp_replica.store.kv.quota import Quota
 from dwcp_replica.store.limits import StoreLimits

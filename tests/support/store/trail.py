@@ -8,7 +8,16 @@ from itertools import islice
 
 import msgspec
 
-from dwcp.wire.audit import ATTEMPTS, CHANGES, OK, Log, Request, Row, TrailRecord, row_order
+from dwcp_protocol.messages.audit import (
+    ATTEMPTS,
+    CHANGES,
+    OK,
+    Log,
+    Request,
+    Row,
+    TrailRecord,
+    row_order,
+)
 from dwcp_replica.store.records import ReadableRecords
 from dwcp_replica.store.store import Store
 from dwcp_replica.store.trail_logs import Point, read_block, read_logs

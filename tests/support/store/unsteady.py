@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable
 from datetime import UTC, date, datetime
 
-from dwcp.machine import CommandRefusedError, Machine, Moment
+from dwcp_protocol.machine import CommandRefusedError, Machine, Moment
 
 NAME = f"{__name__}:Unsteady"
 _remembered: list[bytes] = []

@@ -19,11 +19,16 @@ from pathlib import Path
 
 import msgspec
 
-from dwcp.crdt import Operation
-from dwcp.documents.errors import DocumentFileFull
-from dwcp.documents.file import DocumentFile
-from dwcp.wire.documents.strategies import StrategyRule
-from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain, read_records, records_file
+from dwcp_protocol.crdt import Operation
+from dwcp_protocol.messages.documents.strategies import StrategyRule
+from dwcp_protocol.messages.epoch_chain import (
+    CertifiedRecord,
+    RecordChain,
+    read_records,
+    records_file,
+)
+from dwcp_runtime.documents.errors import DocumentFileFull
+from dwcp_runtime.documents.file import DocumentFile
 
 _log = logging.getLogger("dwcp")
 

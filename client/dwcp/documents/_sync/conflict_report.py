@@ -16,10 +16,10 @@ from urllib.parse import quote
 
 from dwcp import errors
 from dwcp.documents._sync.hooks import Hooks
-from dwcp.net.http import http_session
-from dwcp.net.member_client import ask_all, clients_of
-from dwcp.wire.decoders import json_decoder_of
-from dwcp.wire.documents.gossip import sign_read_token
+from dwcp_protocol.messages.decoders import json_decoder_of
+from dwcp_protocol.messages.documents.gossip import sign_read_token
+from dwcp_runtime.net.http import http_session
+from dwcp_runtime.net.member_client import ask_all, clients_of
 
 TOKEN_MS: Final = 60_000
 REPORT_BYTES_MAX: Final = 64 * 1024 * 1024

@@ -8,16 +8,16 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from dwcp import errors
-from dwcp.crdt import Operation
-from dwcp.crdt.replication.exchanges import Exchanges
 from dwcp.documents._sync.hooks import Hooks
 from dwcp.documents._sync.log_route import LogRoute
 from dwcp.documents._sync.member_connections import MemberConnections
 from dwcp.documents._sync.push_source import PushSource
 from dwcp.documents._sync.state import TrackedDocument
-from dwcp.wire.documents.gossip import CLAIMS_MAX, Claim, encode_gossip
-from dwcp.wire.documents.operations import encode_document
-from dwcp.wire.operations import DocumentRequest, DocumentResponse
+from dwcp_protocol.crdt import Operation
+from dwcp_protocol.crdt.replication.exchanges import Exchanges
+from dwcp_protocol.messages.documents.gossip import CLAIMS_MAX, Claim, encode_gossip
+from dwcp_protocol.messages.documents.operations import encode_document
+from dwcp_protocol.messages.operations import DocumentRequest, DocumentResponse
 
 LOGGED_DOCUMENTS_MAX: Final = 8
 """While this many documents wait for the log, the edits of others are pushed.

@@ -14,14 +14,14 @@ from dataclasses import dataclass
 from typing import Any, Protocol, TypeVar
 
 from dwcp._session.reply_checker import ReplyChecker
-from dwcp.net.place import Place
-from dwcp.net.tls import Trust
-from dwcp.results import Header
-from dwcp.wire.epoch_chain import CertifiedRecord
-from dwcp.wire.hello import ClientHello, ServerHello
-from dwcp.wire.operations import Operation
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.signing import Signer, Verifier
+from dwcp.connections.place import Place
+from dwcp.kv.results import Header
+from dwcp_protocol.messages.epoch_chain import CertifiedRecord
+from dwcp_protocol.messages.hello import ClientHello, ServerHello
+from dwcp_protocol.messages.operations import Operation
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.signing import Signer, Verifier
+from dwcp_runtime.tls.trust import Trust
 
 _Response = TypeVar("_Response")
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from dwcp.limits import Backoff
+from dwcp_protocol.limits import Backoff
 
 DEADLINE_MS_MIN: Final = 100
 DEADLINE_MS_MAX: Final = 1_000

@@ -6,10 +6,10 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Final
 
+from dwcp.connections.connection import Connection
 from dwcp.documents._sync.hooks import Hooks
-from dwcp.net.connection import Connection
-from dwcp.wire.documents.gossip import ReplicaGossip, decode_replica_gossip
-from dwcp.wire.records import Member
+from dwcp_protocol.messages.documents.gossip import ReplicaGossip, decode_replica_gossip
+from dwcp_protocol.messages.records import Member
 
 PATH: Final = "/dwcp/v1/docs/connect"
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from dwcp.wire.documents.gossip import Subscribe, encode_gossip
+from dwcp_protocol.messages.documents.gossip import Subscribe, encode_gossip
 
 
 class PushSource:

@@ -10,7 +10,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import Final
 
-from dwcp.crdt import Operation, Outbox
+from dwcp_protocol.crdt import Operation, Outbox
 
 REASONS_MAX: Final = 32
 

@@ -12,11 +12,15 @@ from collections.abc import Callable
 from typing import Final
 
 from dwcp import errors
-from dwcp.crdt import Resolutions
 from dwcp.documents._sync.client_file import ClientFile
 from dwcp.documents._sync.hooks import Hooks
-from dwcp.documents.strategies import choose
-from dwcp.wire.documents.strategies import StrategiesGetRequest, StrategiesResponse, StrategyRule
+from dwcp_protocol.crdt import Resolutions
+from dwcp_protocol.messages.documents.strategies import (
+    StrategiesGetRequest,
+    StrategiesResponse,
+    StrategyRule,
+)
+from dwcp_runtime.documents.strategies import choose
 
 FOLLOW_S: Final = 60.0
 """How often a client fetches the strategies."""

@@ -33,7 +33,15 @@ from typing import Any, Final
 import msgspec
 
 from dwcp import errors
-from dwcp.crdt import (
+from dwcp.documents._sync.client_file import ClientFile
+from dwcp.documents._sync.edit_sender import EditSender, now_ms
+from dwcp.documents._sync.hooks import Hooks
+from dwcp.documents._sync.member_connections import MemberConnections
+from dwcp.documents._sync.push_source import PushSource
+from dwcp.documents._sync.state import Denials, EditsInProgress, Handle, TrackedDocument
+from dwcp.documents._sync.strategy_follower import StrategyFollower
+from dwcp.documents.unsent import discardable
+from dwcp_protocol.crdt import (
     BadEdit,
     Document,
     DocumentStore,
@@ -43,28 +51,18 @@ from dwcp.crdt import (
     Rules,
     Voters,
 )
-from dwcp.crdt.authors import CurrentAuthors, EpochAuthors
-from dwcp.crdt.replication import sync
-from dwcp.crdt.replication.exchanges import Exchanges
-from dwcp.crdt.resign import resign
-from dwcp.documents._sync.client_file import ClientFile
-from dwcp.documents._sync.edit_sender import EditSender, now_ms
-from dwcp.documents._sync.hooks import Hooks
-from dwcp.documents._sync.member_connections import MemberConnections
-from dwcp.documents._sync.push_source import PushSource
-from dwcp.documents._sync.state import Denials, EditsInProgress, Handle, TrackedDocument
-from dwcp.documents._sync.strategy_follower import StrategyFollower
-from dwcp.documents.errors import DocumentFileFull, log_failure
-from dwcp.documents.fetch_image import ImageFetcher
-from dwcp.documents.unsent import discardable
-from dwcp.wire.codes import Code
-from dwcp.wire.documents.frontiers import (
+from dwcp_protocol.crdt.authors import CurrentAuthors, EpochAuthors
+from dwcp_protocol.crdt.replication import sync
+from dwcp_protocol.crdt.replication.exchanges import Exchanges
+from dwcp_protocol.crdt.resign import resign
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.documents.frontiers import (
     Frontier,
     FrontierGetRequest,
     FrontierResponse,
     image_digest,
 )
-from dwcp.wire.documents.gossip import (
+from dwcp_protocol.messages.documents.gossip import (
     OPENED_MAX,
     READ_DENIED,
     Close,
@@ -76,16 +74,18 @@ from dwcp.wire.documents.gossip import (
     ReplicaGossip,
     encode_gossip,
 )
-from dwcp.wire.documents.names import DocumentCreateRequest
-from dwcp.wire.documents.operations import (
+from dwcp_protocol.messages.documents.names import DocumentCreateRequest
+from dwcp_protocol.messages.documents.operations import (
     STAMP_MAX,
     Receipt,
     SyncMessage,
     decode_operation_header,
 )
-from dwcp.wire.quorum import agreed_values
-from dwcp.wire.records import scope_of
-from dwcp.wire.signing import Signer
+from dwcp_protocol.messages.quorum import agreed_values
+from dwcp_protocol.messages.records import scope_of
+from dwcp_protocol.messages.signing import Signer
+from dwcp_runtime.documents.errors import DocumentFileFull, log_failure
+from dwcp_runtime.documents.fetch_image import ImageFetcher
 
 TICK_S: Final = 0.1
 CHECK_S: Final = 1.0
@@ -877,5 +877,5 @@ def _with_new_session(rules: Rules) -> Rules:
 
 
 def _unix_ms() -> int:
-    """The timestamp for a new edit. `dwcp.crdt.coverage` explains how timestamps are used."""
+    """The timestamp for a new edit. crdt/coverage.py explains how timestamps are used."""
     return min(time.time_ns() // 1_000_000, STAMP_MAX // 2)

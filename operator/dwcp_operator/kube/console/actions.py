@@ -16,8 +16,6 @@ import msgspec
 import yaml
 
 from dwcp import errors
-from dwcp.net.http import http_session
-from dwcp.wire.codes import Code
 from dwcp_console.actions import Action, ActionOffer, ActionPreview
 from dwcp_operator.cluster.actions import (
     APPLIED,
@@ -39,6 +37,8 @@ from dwcp_operator.kube.platform import KubePlatform, KubeSettings
 from dwcp_operator.kube.snapshot import read_without_secrets
 from dwcp_operator.kube.writer import Writer
 from dwcp_operator.platform import MemberContact, StoredGenesis
+from dwcp_protocol.messages.codes import Code
+from dwcp_runtime.net.http import http_session
 
 _CODES: Final = {
     400: Code.INVALID_ARGUMENT,

@@ -20,13 +20,13 @@ import msgspec
 from aiohttp import web
 
 from dwcp import errors
-from dwcp.wire.codes import Code
 from dwcp_console.standalone import serve
 from dwcp_console.users import UserSession
 from dwcp_operator.kube.api import CLUSTER, KubeApi
 from dwcp_operator.kube.console.actions import refusals
 from dwcp_operator.kube.console.site import KubeSite, KubeUser, row_of
 from dwcp_operator.kube.objects.names import Object
+from dwcp_protocol.messages.codes import Code
 
 
 class PersonalSite(KubeSite):

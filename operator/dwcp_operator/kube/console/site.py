@@ -30,12 +30,6 @@ from aiohttp import web
 
 from dwcp import errors
 from dwcp.client import client_of
-from dwcp.directory import parse_files
-from dwcp.net.http import http_session
-from dwcp.net.member_client import clients_of, follow_chain
-from dwcp.wire.codes import Code
-from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.records import EpochRecord
 from dwcp_console.documents import OpenDocuments
 from dwcp_console.guard import COOKIE
 from dwcp_console.maintenance import CertificateExpiry, Maintenance
@@ -51,7 +45,13 @@ from dwcp_operator.kube.console.actions import KubeActions, observe, refusals
 from dwcp_operator.kube.objects.names import Object
 from dwcp_operator.kube.objects.secrets import AUTHORITY, CLIENT_KEY, GENESIS, data_of
 from dwcp_operator.kube.snapshot import subject_of
-from dwcp_runtime.wire.last_backup import Backup
+from dwcp_protocol.cluster.last_backup import Backup
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.epoch_chain import RecordChain
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_runtime.files.client_directory import parse_files
+from dwcp_runtime.net.http import http_session
+from dwcp_runtime.net.member_client import clients_of, follow_chain
 
 IDLE_S: Final = 600.0
 """Monitors and backends are closed after they have been idle for this long."""

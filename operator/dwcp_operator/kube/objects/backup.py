@@ -17,6 +17,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
+from dwcp_maintenance.backups import clouds
 from dwcp_operator.kube.objects import restore_keys
 from dwcp_operator.kube.objects.genesis import RECORD, RECORDS
 from dwcp_operator.kube.objects.names import (
@@ -42,12 +43,11 @@ from dwcp_operator.kube.objects.pod import (
 )
 from dwcp_operator.kube.objects.resources import of_job
 from dwcp_operator.kube.objects.secrets import AUTHORITY, EPOCHS, GENESIS
-from dwcp_operator.resource import clouds
 from dwcp_operator.resource.backup_store import BackupStore, BucketSpec
 from dwcp_operator.resource.backups import KIND, BackupSpec, DWCPBackup
 from dwcp_operator.resource.template import on_nodes_of, with_overrides
-from dwcp_runtime.probe_settings import PROGRESS_PORT_VARIABLE, WAIT_S_MAX
 from dwcp_runtime.progress import WORK_S_MAX
+from dwcp_runtime.server.probe_settings import PROGRESS_PORT_VARIABLE, WAIT_S_MAX
 
 BACKUP_LABEL: Final = "dwcp.dev/backup"
 RESTORE_LABEL: Final = "dwcp.dev/restore"

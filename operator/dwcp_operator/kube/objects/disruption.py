@@ -12,8 +12,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from dwcp.wire.quorum import quorum
 from dwcp_operator.kube.objects.names import Object, Subject, manifest
+from dwcp_protocol.messages.quorum import quorum
 
 TURNS_ANNOTATION: Final = "dwcp.dev/takes-turns"
 

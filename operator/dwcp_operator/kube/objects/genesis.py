@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from dwcp_operator.kube.objects.names import Object, Subject, manifest
 from dwcp_operator.kube.objects.secrets import data_of, encoded
-from dwcp_runtime.wire.verified_history import HISTORY_FILE
+from dwcp_protocol.cluster.verified_history import HISTORY_FILE
 
 RECORD = "record.msgpack"
 RECORDS = "epochs.msgpack"

@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 from typing import Final
 
-from dwcp.wire.quorum import quorum
 from dwcp_operator.kube.objects import gateway
 from dwcp_operator.kube.objects.names import MEMBER_LABEL, Object, Subject, manifest
 from dwcp_operator.monitoring.alerts import alert_rules
@@ -20,6 +19,7 @@ from dwcp_operator.monitoring.scope import (
     Scope,
     kubernetes_scope,
 )
+from dwcp_protocol.messages.quorum import quorum
 
 API_VERSION: Final = "monitoring.coreos.com/v1"
 DASHBOARD_LABEL: Final = "grafana_dashboard"

@@ -28,7 +28,7 @@ from dwcp_operator.kube.objects.secrets import CERTIFICATE, PRIVATE_KEY, TOKEN
 from dwcp_operator.kube.objects.site import Exposure, is_local
 from dwcp_operator.resource.pods import PodTemplate, tracing_variables
 from dwcp_operator.resource.template import with_overrides
-from dwcp_runtime.probe_settings import PERIOD_S, QUERY, WAIT_S_MAX
+from dwcp_runtime.server.probe_settings import PERIOD_S, QUERY, WAIT_S_MAX
 
 USER: Final = 65532
 GRACE_PERIOD_S: Final = 15

@@ -24,7 +24,7 @@ from dwcp_operator.kube.objects.names import (
     manifest,
 )
 from dwcp_operator.resource.sites import OwnSite, slot_ports
-from dwcp_runtime.addresses import join_address, split_address
+from dwcp_runtime.net.addresses import join_address, split_address
 
 URL_ANNOTATION: Final = "dwcp.dev/url"
 KEY_ANNOTATION: Final = "dwcp.dev/site-key"

@@ -22,7 +22,6 @@ from typing import Any, Final, NoReturn, Self
 
 from aiohttp import web
 
-from dwcp.net.http import open_session
 from dwcp_operator.cluster.metrics import CONTENT_TYPE, OperatorMetrics
 from dwcp_operator.cluster.reconciler import Reconciler
 from dwcp_operator.kube.api import BACKUP, ApiError, KubeApi
@@ -37,7 +36,8 @@ from dwcp_operator.kube.process.options import OperatorOptions
 from dwcp_operator.kube.process.scope import RESOURCES, WatchScope, survey
 from dwcp_operator.kube.process.standby import StandbyPlacement
 from dwcp_operator.kube.writer import Writer
-from dwcp_runtime.http_server import HttpServer, runner_of
+from dwcp_runtime.net.http import open_session
+from dwcp_runtime.server.http_server import HttpServer, runner_of
 
 LEASE_NAME: Final = "dwcp-operator"
 EXIT_CRASHED: Final = 70

@@ -15,7 +15,7 @@ from dwcp_operator.kube.api import IN_CLUSTER
 from dwcp_operator.kube.objects.pod import PodSettings
 from dwcp_operator.kube.objects.storage import AccessMode
 from dwcp_operator.kube.platform import KubeSettings
-from dwcp_runtime.addresses import join_address
+from dwcp_runtime.net.addresses import join_address
 
 PULL_POLICIES: Final = ("Always", "IfNotPresent", "Never")
 

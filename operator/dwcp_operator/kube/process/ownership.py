@@ -19,7 +19,7 @@ from dwcp_operator.kube.objects.disruption import TURNS_ANNOTATION
 from dwcp_operator.kube.objects.gateway import GATEWAY_LABEL
 from dwcp_operator.kube.objects.names import CLUSTER_LABEL
 from dwcp_operator.kube.process.loops import Name
-from dwcp_runtime.wire.verified_history import HISTORY_FILE
+from dwcp_protocol.cluster.verified_history import HISTORY_FILE
 
 _RESOURCES: Final = (CLUSTER.kind, BACKUP.kind)
 _OWNER_LABELS: Final = {

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from dwcp.wire.records import EpochRecord, Member
+from dwcp_protocol.messages.records import EpochRecord, Member
 
 OUTSIDERS: Final = 1024
 """A known replica outside the current record gets the dummy position `peer_number + OUTSIDERS`."""

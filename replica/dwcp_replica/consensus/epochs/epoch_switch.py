@@ -16,12 +16,12 @@ agree on the next epoch in slot.py.
 
 from __future__ import annotations
 
+from dwcp_protocol.cluster.epochs import Panic, Panics, Seal, SwitchProof, Trigger
+from dwcp_protocol.cluster.log import Equivocation, Fork
+from dwcp_protocol.cluster.switch import AdminOrder, AdminSwitch, RequestedSwitch, SwitchRequest
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.epochs import seals, slot
 from dwcp_replica.consensus.rules import evidence, triggers
-from dwcp_runtime.wire.epochs import Panic, Panics, Seal, SwitchProof, Trigger
-from dwcp_runtime.wire.log import Equivocation, Fork
-from dwcp_runtime.wire.switch import AdminOrder, AdminSwitch, RequestedSwitch, SwitchRequest
 
 # --- triggers ------------------------------------------------------------------------------------
 

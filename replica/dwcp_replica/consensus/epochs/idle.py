@@ -13,12 +13,12 @@ from __future__ import annotations
 
 from typing import Final
 
+from dwcp_protocol.cluster.peer import Bodies, Elections, FetchBodies, Status
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.driver import Handler
 from dwcp_replica.consensus.epochs import epoch_switch, slot
 from dwcp_replica.consensus.rules import adoption, election_store, peers
 from dwcp_replica.consensus.transfer import catchup
-from dwcp_runtime.wire.peer import Bodies, Elections, FetchBodies, Status
 
 
 def on_tick(core: Core) -> None:

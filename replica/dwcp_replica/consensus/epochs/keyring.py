@@ -14,8 +14,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.signing import Signer
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.signing import Signer
 
 ERASED: Final = "its key for this epoch is erased"
 

@@ -18,12 +18,22 @@ from typing import Final
 
 import msgspec
 
-from dwcp.wire.constants import AHEAD_MS, INHERITED_MS
-from dwcp.wire.epoch_chain import CertifiedRecord, RecordsPage, first_page, variable_bytes
-from dwcp.wire.quorum import quorum
-from dwcp.wire.records import EpochRecord, Member
-from dwcp.wire.signing import Verifier, digest
-from dwcp.wire.sites import SitesOrder
+from dwcp_protocol.cluster.epochs import EpochBound, EpochReady, FetchEpoch, FetchHistory, History
+from dwcp_protocol.cluster.log import batch_digest, decode_batch
+from dwcp_protocol.cluster.peer import PeerMessage, Status
+from dwcp_protocol.cluster.state import FetchCheckpoint, FetchState, StableCheckpoint
+from dwcp_protocol.cluster.switch import AdminOrder, AdminSwitch, SitesSwitch, Switch, SwitchRequest
+from dwcp_protocol.messages.constants import AHEAD_MS, INHERITED_MS
+from dwcp_protocol.messages.epoch_chain import (
+    CertifiedRecord,
+    RecordsPage,
+    first_page,
+    variable_bytes,
+)
+from dwcp_protocol.messages.quorum import quorum
+from dwcp_protocol.messages.records import EpochRecord, Member
+from dwcp_protocol.messages.signing import Verifier, digest
+from dwcp_protocol.messages.sites import SitesOrder
 from dwcp_replica.consensus.budget import Budget, FutureMessages
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.coverage import sometimes
@@ -45,11 +55,6 @@ from dwcp_replica.consensus.log.chain import Point
 from dwcp_replica.consensus.rules import evidence, peers
 from dwcp_replica.consensus.rules.triggers import admin_order_fault
 from dwcp_replica.consensus.transfer import state_source
-from dwcp_runtime.wire.epochs import EpochBound, EpochReady, FetchEpoch, FetchHistory, History
-from dwcp_runtime.wire.log import batch_digest, decode_batch
-from dwcp_runtime.wire.peer import PeerMessage, Status
-from dwcp_runtime.wire.state import FetchCheckpoint, FetchState, StableCheckpoint
-from dwcp_runtime.wire.switch import AdminOrder, AdminSwitch, SitesSwitch, Switch, SwitchRequest
 
 FETCH_AGAIN_MS: Final = 500
 READY_AGAIN_BEATS: Final = 10

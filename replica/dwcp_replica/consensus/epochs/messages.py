@@ -11,7 +11,7 @@ from collections.abc import Callable
 from operator import attrgetter
 from typing import Any, Final
 
-from dwcp_runtime.wire.epochs import (
+from dwcp_protocol.cluster.epochs import (
     EpochReady,
     FetchValue,
     Panic,
@@ -23,8 +23,8 @@ from dwcp_runtime.wire.epochs import (
     SlotVote,
     SwitchProof,
 )
-from dwcp_runtime.wire.log import DoubleVote, Equivocation, Fork
-from dwcp_runtime.wire.peer import (
+from dwcp_protocol.cluster.log import DoubleVote, Equivocation, Fork
+from dwcp_protocol.cluster.peer import (
     Append,
     Appended,
     CheckpointVote,
@@ -42,8 +42,8 @@ from dwcp_runtime.wire.peer import (
     Vote,
     VoteRequest,
 )
-from dwcp_runtime.wire.state import FetchCheckpoint, StableCheckpoint
-from dwcp_runtime.wire.switch import AdminOrder, SwitchRequest, VersionOffer
+from dwcp_protocol.cluster.state import FetchCheckpoint, StableCheckpoint
+from dwcp_protocol.cluster.switch import AdminOrder, SwitchRequest, VersionOffer
 
 _EPOCHS: Final[dict[type[Any], Callable[[Any], int]]] = {
     **dict.fromkeys(

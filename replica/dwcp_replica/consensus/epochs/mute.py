@@ -22,9 +22,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from dwcp_protocol.cluster.epochs import EpochBound
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.epochs import slot
-from dwcp_runtime.wire.epochs import EpochBound
 
 
 @dataclass(slots=True)

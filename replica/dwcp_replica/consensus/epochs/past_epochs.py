@@ -13,17 +13,17 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final
 
-from dwcp.wire.chain import Certificate
-from dwcp.wire.epoch_chain import RECENT_MAX, CertifiedRecord, RecordChain, RecordsPage
-from dwcp.wire.records import EpochRecord, scope_of
-from dwcp.wire.signing import Verifier
+from dwcp_protocol.cluster.epochs import FetchHistory, History
+from dwcp_protocol.cluster.log import Entry, batch_digest
+from dwcp_protocol.messages.chain import Certificate
+from dwcp_protocol.messages.epoch_chain import RECENT_MAX, CertifiedRecord, RecordChain, RecordsPage
+from dwcp_protocol.messages.records import EpochRecord, scope_of
+from dwcp_protocol.messages.signing import Verifier
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.log.certificates import Membership
 from dwcp_replica.consensus.log.chain import Log, LogEntry, Point
 from dwcp_replica.consensus.transfer.catchup import ENTRIES_BYTES_MAX, ENTRIES_MAX, LINKS_MAX
-from dwcp_runtime.wire.epochs import FetchHistory, History
-from dwcp_runtime.wire.log import Entry, batch_digest
 
 RECORDS_MAX: Final = 64
 """The maximum number of records in one answer."""

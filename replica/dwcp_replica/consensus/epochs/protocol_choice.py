@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
-from dwcp.wire.records import EpochRecord, Protocol
+from dwcp_protocol.messages.records import EpochRecord, Protocol
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.epochs import epoch_switch
 from dwcp_replica.consensus.epochs.cooldown import Cooldown

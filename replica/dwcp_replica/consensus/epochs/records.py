@@ -15,18 +15,18 @@ from typing import Final
 
 import msgspec
 
-from dwcp.wire.chain import EntryHeader
-from dwcp.wire.epoch_chain import successor
-from dwcp.wire.records import EpochRecord, Member
-from dwcp.wire.sites import sites_of
+from dwcp_protocol.cluster import site_rules
+from dwcp_protocol.cluster.epochs import Panics, Seal, seals_digest
+from dwcp_protocol.cluster.log import Equivocation, Fork
+from dwcp_protocol.cluster.switch import AdminSwitch, SitesSwitch, Switch, VersionSwitch
+from dwcp_protocol.messages.chain import EntryHeader
+from dwcp_protocol.messages.epoch_chain import successor
+from dwcp_protocol.messages.records import EpochRecord, Member
+from dwcp_protocol.messages.sites import sites_of
 from dwcp_replica.consensus.log.certificates import Membership
 from dwcp_replica.consensus.log.chain import LogBranch
 from dwcp_replica.consensus.log.recover_rule import Statement
 from dwcp_replica.consensus.rules import evidence
-from dwcp_runtime.wire import site_rules
-from dwcp_runtime.wire.epochs import Panics, Seal, seals_digest
-from dwcp_runtime.wire.log import Equivocation, Fork
-from dwcp_runtime.wire.switch import AdminSwitch, SitesSwitch, Switch, VersionSwitch
 
 FALLBACK: Final = "pbft"
 """The next protocol if there were PANICs, if a leader has lied, or if the log has no SWITCH."""

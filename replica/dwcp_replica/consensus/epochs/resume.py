@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from dwcp.wire.chain import Certificate
-from dwcp.wire.epoch_chain import PackedRecords
+from dwcp_protocol.messages.chain import Certificate
+from dwcp_protocol.messages.epoch_chain import PackedRecords
 from dwcp_replica.consensus import restore
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.effects import (

@@ -14,6 +14,9 @@ from typing import Final
 
 import msgspec
 
+from dwcp_protocol.cluster.epochs import Panics, Seal, SwitchProof, Trigger
+from dwcp_protocol.cluster.log import decode_batch
+from dwcp_protocol.cluster.switch import RequestedSwitch
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.effects import EpochSealed, SealedRecord
 from dwcp_replica.consensus.log.certificates import Membership
@@ -29,9 +32,6 @@ from dwcp_replica.consensus.log.recover_rule import Statement
 from dwcp_replica.consensus.rules import election_store, triggers
 from dwcp_replica.consensus.rules.statements import shown_certificate
 from dwcp_replica.consensus.state.phase import Step
-from dwcp_runtime.wire.epochs import Panics, Seal, SwitchProof, Trigger
-from dwcp_runtime.wire.log import decode_batch
-from dwcp_runtime.wire.switch import RequestedSwitch
 
 ANY_TERM: Final = 2**63
 """Higher than every term. A SEAL may show entries of any term."""

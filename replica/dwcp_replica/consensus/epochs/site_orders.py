@@ -20,12 +20,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from dwcp.wire.constants import INHERITED_MS
-from dwcp.wire.records import Member
-from dwcp.wire.sites import SitesOrder, sites_of
+from dwcp_protocol.cluster import site_rules
+from dwcp_protocol.messages.constants import INHERITED_MS
+from dwcp_protocol.messages.records import Member
+from dwcp_protocol.messages.sites import SitesOrder, sites_of
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.epochs.directory import Directory
-from dwcp_runtime.wire import site_rules
 
 LEARNERS_PER_MEMBER: Final = 2
 """In one epoch, a site may add two learners for each of its members: a replacement and a spare."""

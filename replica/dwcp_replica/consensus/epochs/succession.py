@@ -16,9 +16,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from dwcp.wire.constants import INHERITED_MS
-from dwcp.wire.epoch_chain import CertifiedRecord, successor_fault
-from dwcp.wire.signing import Signer
+from dwcp_protocol.messages.constants import INHERITED_MS
+from dwcp_protocol.messages.epoch_chain import CertifiedRecord, successor_fault
+from dwcp_protocol.messages.signing import Signer
 from dwcp_replica.consensus.core import Core, Setup
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.effects import (

@@ -14,15 +14,15 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from dwcp.wire.chain import EntryHeader
+from dwcp_protocol.cluster.epochs import Seal, SlotValue
+from dwcp_protocol.cluster.switch import Switch
+from dwcp_protocol.messages.chain import EntryHeader
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.epochs import records, seals
 from dwcp_replica.consensus.log.chain import LogBranch
 from dwcp_replica.consensus.log.elections import InvalidError, MissingElectionsError
 from dwcp_replica.consensus.log.recover_rule import Statement, UnsafeStartError, recover
 from dwcp_replica.consensus.rules import adoption, election_store, triggers
-from dwcp_runtime.wire.epochs import Seal, SlotValue
-from dwcp_runtime.wire.switch import Switch
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,9 +12,9 @@ from typing import Final
 
 from msgspec import structs
 
+from dwcp_protocol.cluster.switch import VersionOffer, VersionSwitch
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.rules import triggers
-from dwcp_runtime.wire.switch import VersionOffer, VersionSwitch
 
 TRIAL_MS: Final = 60_000
 """New code runs this long before its first offer. That leaves time to roll back a failed update."""

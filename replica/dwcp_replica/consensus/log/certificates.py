@@ -16,11 +16,17 @@ from dataclasses import dataclass, field
 
 from msgspec import Struct
 
-from dwcp.wire.chain import Certificate, EntryHeader, VoteKind, VoteSig, vote_signing_bytes
-from dwcp.wire.quorum import quorum
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.signing import Scope, Verifier
-from dwcp_runtime.wire.log import DoubleVote
+from dwcp_protocol.cluster.log import DoubleVote
+from dwcp_protocol.messages.chain import (
+    Certificate,
+    EntryHeader,
+    VoteKind,
+    VoteSig,
+    vote_signing_bytes,
+)
+from dwcp_protocol.messages.quorum import quorum
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.signing import Scope, Verifier
 
 
 @dataclass(frozen=True, slots=True)

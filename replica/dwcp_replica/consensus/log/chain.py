@@ -15,10 +15,10 @@ from dataclasses import dataclass
 
 from msgspec import Struct
 
-from dwcp.wire.chain import EntryHeader
-from dwcp.wire.envelope import Envelope
-from dwcp_runtime.wire.log import Batch, Entry
-from dwcp_runtime.wire.switch import Switch
+from dwcp_protocol.cluster.log import Batch, Entry
+from dwcp_protocol.cluster.switch import Switch
+from dwcp_protocol.messages.chain import EntryHeader
+from dwcp_protocol.messages.envelope import Envelope
 
 
 class Point(Struct, frozen=True):

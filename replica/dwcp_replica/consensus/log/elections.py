@@ -21,16 +21,22 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Protocol
 
-from dwcp.wire.chain import Certificate, EntryHeader
-from dwcp.wire.constants import IN_FLIGHT_MAX, VIEW_CHANGE_HEADERS_MAX
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.signing import Scope
+from dwcp_protocol.cluster.log import ElectionRef
+from dwcp_protocol.cluster.peer import (
+    AnyElection,
+    TermStart,
+    ViewChange,
+    VoteCertificate,
+    VoteRequest,
+)
+from dwcp_protocol.messages.chain import Certificate, EntryHeader
+from dwcp_protocol.messages.constants import IN_FLIGHT_MAX, VIEW_CHANGE_HEADERS_MAX
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.signing import Scope
 from dwcp_replica.consensus.log.certificates import Membership
 from dwcp_replica.consensus.log.chain import LogBranch, Point
 from dwcp_replica.consensus.log.limits import window
 from dwcp_replica.consensus.log.recover_rule import Statement, recover
-from dwcp_runtime.wire.log import ElectionRef
-from dwcp_runtime.wire.peer import AnyElection, TermStart, ViewChange, VoteCertificate, VoteRequest
 
 HEADER_BYTES = 192
 """The approximate size of a header in a message."""

@@ -6,11 +6,11 @@ cannot be deleted, so without a limit a lying leader could fill the memory and t
 
 from __future__ import annotations
 
-from dwcp.wire.constants import (
+from dwcp_protocol.messages.constants import (
     IN_FLIGHT_MAX,
     WINDOW_INTERVALS,
 )
-from dwcp.wire.records import EpochRecord
+from dwcp_protocol.messages.records import EpochRecord
 
 
 def window(record: EpochRecord) -> int:

@@ -25,10 +25,10 @@ from dataclasses import dataclass, field
 from itertools import chain, islice
 from typing import Final
 
-from dwcp.limits import FairQueue, Owner
-from dwcp.wire.constants import MEMBER_REQUEST_BYTES_MAX
-from dwcp.wire.envelope import Envelope
-from dwcp.wire.records import EpochRecord
+from dwcp_protocol.limits import FairQueue, Owner
+from dwcp_protocol.messages.constants import MEMBER_REQUEST_BYTES_MAX
+from dwcp_protocol.messages.envelope import Envelope
+from dwcp_protocol.messages.records import EpochRecord
 from dwcp_replica.consensus.log.shares import shares_of
 
 PENDING_MAX: Final = 4096

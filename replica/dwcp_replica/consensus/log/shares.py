@@ -12,9 +12,9 @@ from __future__ import annotations
 from collections import Counter
 from typing import Final
 
-from dwcp.limits import Owner
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.sites import sites_of
+from dwcp_protocol.limits import Owner
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.sites import sites_of
 
 SHARES_MIN: Final = 4
 """An owner may fill 1/4 of a queue. In a cluster with n > 4 sites, the limit is 1/n."""

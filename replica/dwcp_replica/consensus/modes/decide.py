@@ -20,8 +20,8 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
-from dwcp.wire.constants import FIRST_DWELL_MS
-from dwcp.wire.records import ModePolicy, Protocol, protocol_of
+from dwcp_protocol.messages.constants import FIRST_DWELL_MS
+from dwcp_protocol.messages.records import ModePolicy, Protocol, protocol_of
 from dwcp_replica.consensus.modes.reach import Reach
 
 

@@ -40,8 +40,8 @@ from dataclasses import dataclass
 from statistics import median
 from typing import Final
 
-from dwcp.limits import Backoff
-from dwcp.wire.records import Protocol
+from dwcp_protocol.limits import Backoff
+from dwcp_protocol.messages.records import Protocol
 from dwcp_replica.consensus.modes.predict import Matrix, predict, site_answers_ms
 
 SHARE: Final = 0.2

@@ -21,7 +21,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, Literal
 
-from dwcp.wire.quorum import liars, quorum
+from dwcp_protocol.messages.quorum import liars, quorum
 
 Matrix = Sequence[Sequence[float]]
 Protocol = Literal["pbft", "raft"]

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, fields
 
-from dwcp.wire.quorum import quorum
+from dwcp_protocol.messages.quorum import quorum
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,13 +6,7 @@ functions (consensus/driver.py). This module fills in that table for PBFT.
 
 from __future__ import annotations
 
-from dwcp_replica.consensus.coverage import sometimes
-from dwcp_replica.consensus.driver import ProtocolDriver
-from dwcp_replica.consensus.effects import ViewChangeReason
-from dwcp_replica.consensus.pbft import normal, restart, timers, view_change
-from dwcp_replica.consensus.pbft.state import PbftCore
-from dwcp_replica.consensus.rules import adoption
-from dwcp_runtime.wire.peer import (
+from dwcp_protocol.cluster.peer import (
     Bodies,
     Commit,
     Elections,
@@ -23,6 +17,12 @@ from dwcp_runtime.wire.peer import (
     Status,
     ViewChange,
 )
+from dwcp_replica.consensus.coverage import sometimes
+from dwcp_replica.consensus.driver import ProtocolDriver
+from dwcp_replica.consensus.effects import ViewChangeReason
+from dwcp_replica.consensus.pbft import normal, restart, timers, view_change
+from dwcp_replica.consensus.pbft.state import PbftCore
+from dwcp_replica.consensus.rules import adoption
 
 
 def driver() -> ProtocolDriver[PbftCore]:

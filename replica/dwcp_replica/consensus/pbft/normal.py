@@ -8,15 +8,15 @@ undone.
 
 from __future__ import annotations
 
-from dwcp.wire.chain import EntryHeader
-from dwcp.wire.constants import IN_FLIGHT_MAX
+from dwcp_protocol.cluster.log import Entry, batch_digest
+from dwcp_protocol.cluster.peer import Commit, PeerMessage, Prepare, PrePrepare
+from dwcp_protocol.messages.chain import EntryHeader
+from dwcp_protocol.messages.constants import IN_FLIGHT_MAX
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.log.certificates import VoteSet
 from dwcp_replica.consensus.log.chain import LogEntry
 from dwcp_replica.consensus.pbft.state import PbftCore
 from dwcp_replica.consensus.rules import evidence, proposals, tally
-from dwcp_runtime.wire.log import Entry, batch_digest
-from dwcp_runtime.wire.peer import Commit, PeerMessage, Prepare, PrePrepare
 
 
 def propose(core: PbftCore) -> None:

@@ -7,10 +7,10 @@ the new view. If it had proposed entries as the primary, it gives up the lead (e
 
 from __future__ import annotations
 
+from dwcp_protocol.cluster.peer import ViewCertificate
 from dwcp_replica.consensus.effects import ViewChangeReason
 from dwcp_replica.consensus.pbft import view_change
 from dwcp_replica.consensus.pbft.state import PbftCore
-from dwcp_runtime.wire.peer import ViewCertificate
 
 
 def resume(core: PbftCore, entered: int) -> None:

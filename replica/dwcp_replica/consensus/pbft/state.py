@@ -9,12 +9,18 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from dwcp.wire.chain import Certificate
+from dwcp_protocol.cluster.log import Entry
+from dwcp_protocol.cluster.peer import (
+    AnyElection,
+    NewView,
+    PeerMessage,
+    ViewCertificate,
+    ViewChange,
+)
+from dwcp_protocol.messages.chain import Certificate
 from dwcp_replica.consensus.budget import OBJECT_BYTES, Budget, BudgetedDict, FutureMessages
 from dwcp_replica.consensus.core import Core, Setup
 from dwcp_replica.consensus.effects import Record, ViewChangeReason, ViewChangeRecord
-from dwcp_runtime.wire.log import Entry
-from dwcp_runtime.wire.peer import AnyElection, NewView, PeerMessage, ViewCertificate, ViewChange
 
 
 class ViewChanges:

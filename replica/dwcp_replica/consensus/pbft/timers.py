@@ -12,7 +12,8 @@ rules from epochs.md keep the members from getting stuck:
 
 from __future__ import annotations
 
-from dwcp.wire.chain import EntryHeader
+from dwcp_protocol.cluster.peer import PrePrepare, Status
+from dwcp_protocol.messages.chain import EntryHeader
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.effects import ViewChangeReason
 from dwcp_replica.consensus.log.elections import size_bytes
@@ -20,7 +21,6 @@ from dwcp_replica.consensus.pbft import view_change
 from dwcp_replica.consensus.pbft.state import PbftCore
 from dwcp_replica.consensus.rules import empty_entries, peers
 from dwcp_replica.consensus.transfer import catchup
-from dwcp_runtime.wire.peer import PrePrepare, Status
 
 NEW_VIEW_COST_BYTES = 512 * 1024
 """An extra charge to a peer's allowance for each resent NEW-VIEW, which is expensive to verify."""

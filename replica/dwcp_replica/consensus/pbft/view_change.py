@@ -23,7 +23,9 @@ from enum import Enum
 
 import msgspec
 
-from dwcp.wire.chain import EntryHeader
+from dwcp_protocol.cluster.log import Entry
+from dwcp_protocol.cluster.peer import Bodies, Elections, NewView, ViewCertificate, ViewChange
+from dwcp_protocol.messages.chain import EntryHeader
 from dwcp_replica.consensus.budget import size_of
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.effects import (
@@ -53,8 +55,6 @@ from dwcp_replica.consensus.rules import (
     suspicion,
 )
 from dwcp_replica.consensus.rules.statements import shown_certificate
-from dwcp_runtime.wire.log import Entry
-from dwcp_runtime.wire.peer import Bodies, Elections, NewView, ViewCertificate, ViewChange
 
 
 class NoStart(Enum):

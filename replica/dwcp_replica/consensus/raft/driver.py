@@ -11,11 +11,7 @@ A member *enters* a term when it becomes a follower or the leader in that term. 
 
 from __future__ import annotations
 
-from dwcp_replica.consensus.driver import ProtocolDriver
-from dwcp_replica.consensus.raft import election, follower_role, leader_role, reads, role, timers
-from dwcp_replica.consensus.raft.state import RaftCore
-from dwcp_replica.consensus.restore import STARTING_TIMEOUTS
-from dwcp_runtime.wire.peer import (
+from dwcp_protocol.cluster.peer import (
     Append,
     Appended,
     Commit,
@@ -28,6 +24,10 @@ from dwcp_runtime.wire.peer import (
     Vote,
     VoteRequest,
 )
+from dwcp_replica.consensus.driver import ProtocolDriver
+from dwcp_replica.consensus.raft import election, follower_role, leader_role, reads, role, timers
+from dwcp_replica.consensus.raft.state import RaftCore
+from dwcp_replica.consensus.restore import STARTING_TIMEOUTS
 
 
 def driver() -> ProtocolDriver[RaftCore]:

@@ -13,8 +13,17 @@ timers.py).
 
 from __future__ import annotations
 
-from dwcp.wire.chain import EntryHeader, VoteSig
-from dwcp.wire.constants import TERM_JUMP_MAX
+from dwcp_protocol.cluster.peer import (
+    Elections,
+    PreVote,
+    Transfer,
+    Vote,
+    VoteCertificate,
+    VoteRequest,
+    elect_signing_bytes,
+)
+from dwcp_protocol.messages.chain import EntryHeader, VoteSig
+from dwcp_protocol.messages.constants import TERM_JUMP_MAX
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.effects import ViewChangeReason, ViewChangeStarted
 from dwcp_replica.consensus.log.chain import LogBranch, LogEntry, Point
@@ -27,15 +36,6 @@ from dwcp_replica.consensus.log.elections import (
 from dwcp_replica.consensus.raft import leader_failure, leader_role, role
 from dwcp_replica.consensus.raft.state import Campaign, RaftCore
 from dwcp_replica.consensus.rules import election_store, proposals, suspicion
-from dwcp_runtime.wire.peer import (
-    Elections,
-    PreVote,
-    Transfer,
-    Vote,
-    VoteCertificate,
-    VoteRequest,
-    elect_signing_bytes,
-)
 
 # --- candidates -------------------------------------------------------------------------------
 

@@ -12,7 +12,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from dwcp.wire.chain import Certificate, EntryHeader
+from dwcp_protocol.cluster.log import Entry, batch_digest
+from dwcp_protocol.cluster.peer import Append, Appended, Entries, TermStart
+from dwcp_protocol.messages.chain import Certificate, EntryHeader
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.log.chain import LogEntry, Point
 from dwcp_replica.consensus.log.elections import MissingElectionsError
@@ -20,8 +22,6 @@ from dwcp_replica.consensus.raft import leader_role, role
 from dwcp_replica.consensus.raft.state import RaftCore, StagedEntries
 from dwcp_replica.consensus.rules import election_store, evidence, proposals, suspicion
 from dwcp_replica.consensus.transfer import catchup
-from dwcp_runtime.wire.log import Entry, batch_digest
-from dwcp_runtime.wire.peer import Append, Appended, Entries, TermStart
 
 STAGED_MAX: Final = 2 * leader_role.BEHIND_MAX
 STAGED_BYTES_MAX: Final = 64 * 1024 * 1024

@@ -27,8 +27,10 @@ import math
 from operator import attrgetter
 from typing import Final
 
-from dwcp.wire.chain import Certificate
-from dwcp.wire.constants import IN_FLIGHT_MAX
+from dwcp_protocol.cluster.log import Entry
+from dwcp_protocol.cluster.peer import AnyElection, Append, Appended, Commit, Prepare, Transfer
+from dwcp_protocol.messages.chain import Certificate
+from dwcp_protocol.messages.constants import IN_FLIGHT_MAX
 from dwcp_replica.consensus.budget import SMALL_BYTES
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.effects import SteppedDown, ViewChangeReason
@@ -36,8 +38,6 @@ from dwcp_replica.consensus.raft import reads, role
 from dwcp_replica.consensus.raft.progress import Progress
 from dwcp_replica.consensus.raft.state import RaftCore
 from dwcp_replica.consensus.rules import peers, proposals, suspicion, tally
-from dwcp_runtime.wire.log import Entry
-from dwcp_runtime.wire.peer import AnyElection, Append, Appended, Commit, Prepare, Transfer
 
 ENTRIES_MAX: Final = 64
 ENTRIES_BYTES_MAX: Final = 1024 * 1024

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from dwcp.limits import Backoff
+from dwcp_protocol.limits import Backoff
 
 READMIT_FACTOR_MAX: Final = 1024
 FORGIVEN_AFTER_MS: Final = 24 * 3600 * 1000

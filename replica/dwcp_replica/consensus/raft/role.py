@@ -10,7 +10,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from dwcp.limits import Backoff
+from dwcp_protocol.cluster.peer import AnyElection
+from dwcp_protocol.limits import Backoff
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.effects import (
     EnteredRecord,
@@ -22,7 +23,6 @@ from dwcp_replica.consensus.epochs import epoch_switch
 from dwcp_replica.consensus.log.chain import LogEntry, Point
 from dwcp_replica.consensus.raft.state import RaftCore
 from dwcp_replica.consensus.rules import election_store, peers
-from dwcp_runtime.wire.peer import AnyElection
 
 ELECTIONS_PER_TIMEOUT: Final = 8
 ELECTION_MS_MIN: Final = 100

@@ -14,14 +14,14 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
-from dwcp.wire.chain import Certificate
+from dwcp_protocol.cluster.peer import Transfer, Vote, VoteRequest
+from dwcp_protocol.messages.chain import Certificate
 from dwcp_replica.consensus.core import Core, Setup
 from dwcp_replica.consensus.draw import Draw, draw_below
 from dwcp_replica.consensus.effects import PanicReason, Record, TermRecord, ViewChangeReason
 from dwcp_replica.consensus.log.chain import LogEntry, Point
 from dwcp_replica.consensus.raft.progress import Progress
 from dwcp_replica.consensus.raft.readmission import Readmission
-from dwcp_runtime.wire.peer import Transfer, Vote, VoteRequest
 
 CAUTIOUS_MS: Final = 10_000
 """How long the leader sends prepared certificates to all followers after cert-acks were late."""

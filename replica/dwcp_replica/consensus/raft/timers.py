@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from typing import Final
 
+from dwcp_protocol.cluster.peer import Status
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.effects import ViewChangeReason
 from dwcp_replica.consensus.raft import election, leader_failure, leader_role, role
 from dwcp_replica.consensus.raft.state import RaftCore
 from dwcp_replica.consensus.rules import peers, suspicion
 from dwcp_replica.consensus.transfer import catchup
-from dwcp_runtime.wire.peer import Status
 
 READMIT_ELECTIONS: Final = 2
 """The initial wait in `readmit`, as a number of election timeouts."""

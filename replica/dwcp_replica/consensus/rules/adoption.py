@@ -14,14 +14,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from dwcp.wire.chain import EntryHeader
+from dwcp_protocol.cluster.log import Entry
+from dwcp_protocol.cluster.peer import Bodies, FetchBodies
+from dwcp_protocol.messages.chain import EntryHeader
 from dwcp_replica.consensus.budget import EARLY_MAX
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.log.chain import LogBranch, LogEntry
 from dwcp_replica.consensus.rules import proposals
-from dwcp_runtime.wire.log import Entry
-from dwcp_runtime.wire.peer import Bodies, FetchBodies
 
 BODIES_BYTES_MAX = 8 * 1024 * 1024
 

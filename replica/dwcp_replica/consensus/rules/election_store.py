@@ -9,6 +9,7 @@ Verifying those logs can in turn require the certificates of earlier views.
 
 from __future__ import annotations
 
+from dwcp_protocol.cluster.peer import AnyElection, Elections, FetchElections, VoteCertificate
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.effects import ElectionRecord
 from dwcp_replica.consensus.log.chain import Point
@@ -19,7 +20,6 @@ from dwcp_replica.consensus.log.elections import (
     start_of,
 )
 from dwcp_replica.consensus.log.recover_rule import UnsafeStartError
-from dwcp_runtime.wire.peer import AnyElection, Elections, FetchElections, VoteCertificate
 
 SHOWN_MAX = 64
 """The maximum number of certificates that are examined for one answer."""

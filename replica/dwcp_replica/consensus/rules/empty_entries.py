@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from dwcp.wire.constants import AHEAD_MS, BEHIND_MS
+from dwcp_protocol.messages.constants import AHEAD_MS, BEHIND_MS
 from dwcp_replica.consensus.core import Core
 
 GAP_MS: Final = 50

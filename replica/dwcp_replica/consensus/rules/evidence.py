@@ -19,13 +19,13 @@ from __future__ import annotations
 from itertools import pairwise
 from typing import Final
 
-from dwcp.wire.chain import EntryHeader, vote_signing_bytes
-from dwcp.wire.forged_answer import ForgedAnswer, proven_forger
-from dwcp.wire.status import FORGED_ANSWER
+from dwcp_protocol.cluster.log import Contradiction, DoubleVote, Equivocation, Evidence, Fork
+from dwcp_protocol.messages.chain import EntryHeader, vote_signing_bytes
+from dwcp_protocol.messages.forged_answer import ForgedAnswer, proven_forger
+from dwcp_protocol.messages.status import FORGED_ANSWER
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.effects import EvidenceFound, EvidenceRecord
 from dwcp_replica.consensus.log.certificates import Membership
-from dwcp_runtime.wire.log import Contradiction, DoubleVote, Equivocation, Evidence, Fork
 
 PROOF_BYTES: Final = 4096
 """The approximate size of a proof in a message."""

@@ -15,12 +15,12 @@ from __future__ import annotations
 
 from typing import Final
 
-from dwcp.wire.constants import MAX_ENVELOPE_BYTES
-from dwcp.wire.envelope import Envelope, envelope_check
-from dwcp.wire.quorum import quorum
+from dwcp_protocol.cluster.peer import FetchRequests, Forward, Offer, Status
+from dwcp_protocol.messages.constants import MAX_ENVELOPE_BYTES
+from dwcp_protocol.messages.envelope import Envelope, envelope_check
+from dwcp_protocol.messages.quorum import quorum
 from dwcp_replica.consensus.budget import SMALL_BYTES
 from dwcp_replica.consensus.core import Core
-from dwcp_runtime.wire.peer import FetchRequests, Forward, Offer, Status
 
 FORWARD_BYTES_MAX: Final = 4 * 1024 * 1024
 FORWARD_MAX: Final = 256

@@ -10,8 +10,10 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp.wire.chain import EntryHeader
-from dwcp.wire.constants import (
+from dwcp_protocol.cluster.log import Batch, Entry, batch_digest
+from dwcp_protocol.cluster.switch import Switch, TimedSwitch
+from dwcp_protocol.messages.chain import EntryHeader
+from dwcp_protocol.messages.constants import (
     ACCEPTED_INTERVALS,
     AHEAD_MS,
     BATCH_BYTES_MAX,
@@ -22,13 +24,11 @@ from dwcp.wire.constants import (
     MEMBER_REQUEST_BYTES_MAX,
     PROPOSED_INTERVALS,
 )
-from dwcp.wire.envelope import Envelope, envelope_check
+from dwcp_protocol.messages.envelope import Envelope, envelope_check
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.log.chain import LogEntry, Point
 from dwcp_replica.consensus.rules import empty_entries
 from dwcp_replica.consensus.rules.triggers import switch_fault
-from dwcp_runtime.wire.log import Batch, Entry, batch_digest
-from dwcp_runtime.wire.switch import Switch, TimedSwitch
 
 
 def may_have_batch(core: Core) -> bool:

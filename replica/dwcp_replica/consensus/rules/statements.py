@@ -7,7 +7,7 @@ highest prepared certificate. This ensures that the change loses no executed ent
 
 from __future__ import annotations
 
-from dwcp.wire.chain import Certificate, EntryHeader
+from dwcp_protocol.messages.chain import Certificate, EntryHeader
 from dwcp_replica.consensus.core import Core
 
 

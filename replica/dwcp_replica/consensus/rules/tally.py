@@ -11,12 +11,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from dwcp.wire.chain import Certificate, EntryHeader, vote_signing_bytes
+from dwcp_protocol.cluster.peer import Commit, Prepare
+from dwcp_protocol.messages.chain import Certificate, EntryHeader, vote_signing_bytes
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.log.certificates import VerifiedVote, VoteSet
 from dwcp_replica.consensus.log.chain import LogEntry
 from dwcp_replica.consensus.rules import evidence
-from dwcp_runtime.wire.peer import Commit, Prepare
 
 
 def count(core: Core, sender: int, message: Prepare | Commit, votes: VoteSet) -> bool:

@@ -22,15 +22,10 @@ from itertools import pairwise
 
 import msgspec
 
-from dwcp.wire.constants import CLIENTS_BYTES_MAX
-from dwcp.wire.quorum import faulty_max, size_problem
-from dwcp.wire.records import NO_ADMIN, EpochRecord, Member, Trust, settings_change_problem
-from dwcp_replica.consensus.log.certificates import Membership
-from dwcp_replica.consensus.rules import evidence
-from dwcp_runtime.wire import site_rules
-from dwcp_runtime.wire.epochs import Panics, SwitchProof, Trigger
-from dwcp_runtime.wire.log import batch_digest, decode_batch
-from dwcp_runtime.wire.switch import (
+from dwcp_protocol.cluster import site_rules
+from dwcp_protocol.cluster.epochs import Panics, SwitchProof, Trigger
+from dwcp_protocol.cluster.log import batch_digest, decode_batch
+from dwcp_protocol.cluster.switch import (
     AdminOrder,
     AdminSwitch,
     RequestedSwitch,
@@ -39,6 +34,17 @@ from dwcp_runtime.wire.switch import (
     VersionOffer,
     VersionSwitch,
 )
+from dwcp_protocol.messages.constants import CLIENTS_BYTES_MAX
+from dwcp_protocol.messages.quorum import faulty_max, size_problem
+from dwcp_protocol.messages.records import (
+    NO_ADMIN,
+    EpochRecord,
+    Member,
+    Trust,
+    settings_change_problem,
+)
+from dwcp_replica.consensus.log.certificates import Membership
+from dwcp_replica.consensus.rules import evidence
 
 
 def needed_to_end(membership: Membership) -> int:

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from dwcp_protocol.cluster.log import batch_digest
 from dwcp_replica.consensus.budget import OBJECT_BYTES, Budget, BudgetedDict
-from dwcp_runtime.wire.log import batch_digest
 
 WANTED_MAX: Final = 1024
 """The maximum number of bodies that are being fetched."""

@@ -12,7 +12,7 @@ certificate's *chain*.
 
 from __future__ import annotations
 
-from dwcp.wire.chain import Certificate
+from dwcp_protocol.messages.chain import Certificate
 from dwcp_replica.consensus.log.certificates import VoteSet
 from dwcp_replica.consensus.log.chain import LogEntry
 

@@ -7,13 +7,13 @@ Liskov 1999, section 4.3).
 
 from __future__ import annotations
 
-from dwcp.wire.chain import Certificate, EntryHeader
-from dwcp.wire.records import EpochRecord
+from dwcp_protocol.cluster.peer import CheckpointVote
+from dwcp_protocol.cluster.volume import checkpoint_bytes
+from dwcp_protocol.messages.chain import Certificate, EntryHeader
+from dwcp_protocol.messages.records import EpochRecord
 from dwcp_replica.consensus.log.certificates import VerifiedVote, VoteSet
 from dwcp_replica.consensus.log.chain import Point
 from dwcp_replica.consensus.log.limits import window
-from dwcp_runtime.wire.peer import CheckpointVote
-from dwcp_runtime.wire.volume import checkpoint_bytes
 
 
 class Checkpoints:

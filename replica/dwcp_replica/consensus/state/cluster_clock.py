@@ -29,9 +29,9 @@ from collections import deque
 from statistics import median
 from typing import Final
 
-from dwcp.wire.constants import AHEAD_MS, BEHIND_MS, IN_FLIGHT_MAX, INHERITED_MS
-from dwcp.wire.status import CLOCK_SKEW_S
-from dwcp_runtime.wire.log import WALL_MS_MAX
+from dwcp_protocol.cluster.log import WALL_MS_MAX
+from dwcp_protocol.messages.constants import AHEAD_MS, BEHIND_MS, IN_FLIGHT_MAX, INHERITED_MS
+from dwcp_protocol.messages.status import CLOCK_SKEW_S
 
 CLOSE_MS: Final = 5000
 """Rule 3 ignores differences up to this size, because network delay can explain them."""

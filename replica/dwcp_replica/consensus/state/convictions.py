@@ -10,12 +10,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from dwcp.wire.chain import EntryHeader
-from dwcp.wire.forged_answer import ForgedAnswer, has_witnesses
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.status import FORGED_ANSWER
+from dwcp_protocol.cluster.log import Evidence
+from dwcp_protocol.messages.chain import EntryHeader
+from dwcp_protocol.messages.forged_answer import ForgedAnswer, has_witnesses
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.status import FORGED_ANSWER
 from dwcp_replica.consensus.effects import EvidenceFound
-from dwcp_runtime.wire.log import Evidence
 
 
 class Convictions:

@@ -11,9 +11,9 @@ from __future__ import annotations
 
 from typing import Final
 
+from dwcp_protocol.cluster.peer import AnyElection, FetchElections
 from dwcp_replica.consensus.log.chain import Point
 from dwcp_replica.consensus.log.elections import size_bytes
-from dwcp_runtime.wire.peer import AnyElection, FetchElections
 
 UNSAVED_BYTES_MAX: Final = 16 * 1024 * 1024
 """The maximum total size of the certificates that are not saved.

@@ -22,10 +22,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from dwcp.wire.epoch_chain import SlotPhase
-from dwcp_replica.consensus.log.chain import LogEntry
-from dwcp_replica.consensus.log.recover_rule import Statement
-from dwcp_runtime.wire.epochs import (
+from dwcp_protocol.cluster.epochs import (
     Panic,
     Seal,
     SlotCertificate,
@@ -34,7 +31,10 @@ from dwcp_runtime.wire.epochs import (
     SlotValue,
     SlotVote,
 )
-from dwcp_runtime.wire.switch import AdminOrder, Switch, SwitchRequest, VersionOffer
+from dwcp_protocol.cluster.switch import AdminOrder, Switch, SwitchRequest, VersionOffer
+from dwcp_protocol.messages.epoch_chain import SlotPhase
+from dwcp_replica.consensus.log.chain import LogEntry
+from dwcp_replica.consensus.log.recover_rule import Statement
 
 ORDERS_MAX: Final = 4
 """The maximum number of admin orders that are kept in one epoch. The oldest is dropped first."""

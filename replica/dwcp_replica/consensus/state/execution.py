@@ -8,7 +8,7 @@ If the state is lost or too old, the replica fetches a copy from other members i
 
 from __future__ import annotations
 
-from dwcp.wire.chain import Certificate
+from dwcp_protocol.messages.chain import Certificate
 from dwcp_replica.consensus.state.transfer import StateTransfer
 from dwcp_replica.consensus.state_tree import StateTree
 

@@ -31,11 +31,11 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final
 
-from dwcp.limits import Owner, transfer_ms
-from dwcp.wire.constants import BATCH_ENVELOPES_MAX, IN_FLIGHT_MAX
-from dwcp.wire.envelope import SAMPLE_EVERY_MIN, SAMPLE_MS, Envelope
-from dwcp.wire.quorum import liars, quorum
-from dwcp.wire.records import EpochRecord
+from dwcp_protocol.limits import Owner, transfer_ms
+from dwcp_protocol.messages.constants import BATCH_ENVELOPES_MAX, IN_FLIGHT_MAX
+from dwcp_protocol.messages.envelope import SAMPLE_EVERY_MIN, SAMPLE_MS, Envelope
+from dwcp_protocol.messages.quorum import liars, quorum
+from dwcp_protocol.messages.records import EpochRecord
 from dwcp_replica.consensus.budget import SMALL_BYTES
 from dwcp_replica.consensus.effects import Executed, Timing
 from dwcp_replica.consensus.log.shares import shares_of

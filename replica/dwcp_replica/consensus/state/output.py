@@ -8,7 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from dwcp.wire.chain import Certificate
+from dwcp_protocol.cluster.log import Entry
+from dwcp_protocol.cluster.peer import PeerMessage
+from dwcp_protocol.messages.chain import Certificate
 from dwcp_replica.consensus.effects import (
     EVERYONE,
     Event,
@@ -18,8 +20,6 @@ from dwcp_replica.consensus.effects import (
     Ready,
     Record,
 )
-from dwcp_runtime.wire.log import Entry
-from dwcp_runtime.wire.peer import PeerMessage
 
 
 class StepOutput:

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from dwcp.limits import Allowance
+from dwcp_protocol.cluster.peer import Status
+from dwcp_protocol.limits import Allowance
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.log.request_pool import PENDING_PER_MEMBER_MAX
-from dwcp_runtime.wire.peer import Status
 
 ANSWER_BURST_BYTES: Final = 16 * 1024 * 1024
 ANSWER_BYTES_PER_MS: Final = 64 * 1024

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from dwcp.limits import Backoff
+from dwcp_protocol.limits import Backoff
 
 HEARTBEATS_PER_TIMEOUT: Final = 4
 ALIGNED_MS: Final = 30

@@ -19,9 +19,9 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Final
 
-from dwcp.wire.chain import Certificate
+from dwcp_protocol.cluster.state import StateChunk, StatePage, StateRange
+from dwcp_protocol.messages.chain import Certificate
 from dwcp_replica.consensus.state_ranges import page_span
-from dwcp_runtime.wire.state import StateChunk, StatePage, StateRange
 
 SAVE_BYTES: Final = 4 * 1024 * 1024
 """After this many written bytes, the progress is saved."""

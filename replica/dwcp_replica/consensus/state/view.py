@@ -8,9 +8,9 @@ Views are numbered from 1 in each epoch. The epoch's record assigns a leader to 
 
 from __future__ import annotations
 
-from dwcp.wire.records import EpochRecord
-from dwcp_runtime.wire.log import Entry
-from dwcp_runtime.wire.peer import AnyElection
+from dwcp_protocol.cluster.log import Entry
+from dwcp_protocol.cluster.peer import AnyElection
+from dwcp_protocol.messages.records import EpochRecord
 
 
 class CurrentView:

@@ -15,15 +15,15 @@ from typing import Final
 
 import msgspec
 
-from dwcp.wire.chain import Certificate, EntryHeader
+from dwcp_protocol.cluster.log import Entry, batch_digest
+from dwcp_protocol.cluster.peer import AnyElection, Entries, Fetch, Status
+from dwcp_protocol.messages.chain import Certificate, EntryHeader
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.log.chain import LogEntry
 from dwcp_replica.consensus.log.elections import size_bytes
 from dwcp_replica.consensus.rules import election_store, evidence
 from dwcp_replica.consensus.transfer import checkpoints, state_source, state_transfer
-from dwcp_runtime.wire.log import Entry, batch_digest
-from dwcp_runtime.wire.peer import AnyElection, Entries, Fetch, Status
 
 ENTRIES_MAX: Final = 512
 ENTRIES_BYTES_MAX: Final = 2 * 1024 * 1024

@@ -13,15 +13,15 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp.wire.chain import Certificate, vote_signing_bytes
+from dwcp_protocol.cluster.log import batch_digest, decode_batch
+from dwcp_protocol.cluster.peer import CheckpointVote
+from dwcp_protocol.cluster.state import StableCheckpoint
+from dwcp_protocol.messages.chain import Certificate, vote_signing_bytes
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.effects import CheckpointStable, StateDiverged
 from dwcp_replica.consensus.log.certificates import VerifiedVote
 from dwcp_replica.consensus.rules import collection, evidence
 from dwcp_replica.consensus.transfer import state_transfer
-from dwcp_runtime.wire.log import batch_digest, decode_batch
-from dwcp_runtime.wire.peer import CheckpointVote
-from dwcp_runtime.wire.state import StableCheckpoint
 
 
 def on_applied(core: Core, index: int, state: bytes | None, saved: int = 0) -> None:

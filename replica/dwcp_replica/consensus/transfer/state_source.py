@@ -12,11 +12,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from dwcp.wire.signing import HASH_BYTES
-from dwcp_replica.consensus.core import Core
-from dwcp_replica.consensus.state_ranges import hashes_in, listing_hash, page_span, record_hash
-from dwcp_replica.consensus.state_tree import RangeReader
-from dwcp_runtime.wire.state import (
+from dwcp_protocol.cluster.state import (
     FetchState,
     RangeRecords,
     StableCheckpoint,
@@ -24,6 +20,10 @@ from dwcp_runtime.wire.state import (
     StatePage,
     WantedRange,
 )
+from dwcp_protocol.messages.signing import HASH_BYTES
+from dwcp_replica.consensus.core import Core
+from dwcp_replica.consensus.state_ranges import hashes_in, listing_hash, page_span, record_hash
+from dwcp_replica.consensus.state_tree import RangeReader
 
 PARTS_AT_ONCE: Final = 32
 """The maximum number of pages and ranges in one request."""

@@ -29,7 +29,16 @@ from __future__ import annotations
 
 from typing import Final
 
-from dwcp.wire.chain import Certificate
+from dwcp_protocol.cluster.state import (
+    KNOWN_BYTES_MAX,
+    FetchCheckpoint,
+    FetchState,
+    RangeRecords,
+    StateChunk,
+    StateRange,
+    WantedRange,
+)
+from dwcp_protocol.messages.chain import Certificate
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.effects import (
@@ -52,15 +61,6 @@ from dwcp_replica.consensus.state_ranges import (
 )
 from dwcp_replica.consensus.state_tree import RangeReader, StateTree
 from dwcp_replica.consensus.transfer.state_source import PARTS_AT_ONCE, RANGE_BYTES
-from dwcp_runtime.wire.state import (
-    KNOWN_BYTES_MAX,
-    FetchCheckpoint,
-    FetchState,
-    RangeRecords,
-    StateChunk,
-    StateRange,
-    WantedRange,
-)
 
 ASK_AGAIN_MS: Final = 1000
 

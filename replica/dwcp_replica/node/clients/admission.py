@@ -26,11 +26,10 @@ from typing import Final
 
 import msgspec
 
-from dwcp.identity import Ed25519Verifier
-from dwcp.wire.accusation import Accusation
-from dwcp.wire.codes import Code
-from dwcp.wire.committed_reply import Committed
-from dwcp.wire.envelope import (
+from dwcp_protocol.messages.accusation import Accusation
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.committed_reply import Committed
+from dwcp_protocol.messages.envelope import (
     LARGE_REPLY_BYTES,
     BusyReply,
     Envelope,
@@ -41,8 +40,8 @@ from dwcp.wire.envelope import (
     results_hash,
     signed_refusal,
 )
-from dwcp.wire.operations import Failure
-from dwcp.wire.query import (
+from dwcp_protocol.messages.operations import Failure
+from dwcp_protocol.messages.query import (
     SMALL_RESULTS_BYTES,
     Query,
     QueryBody,
@@ -51,16 +50,16 @@ from dwcp.wire.query import (
     may_be_old,
     query_reply_signing_bytes,
 )
-from dwcp.wire.records import EpochRecord, scope_of
-from dwcp.wire.shared_replies import (
+from dwcp_protocol.messages.records import EpochRecord, scope_of
+from dwcp_protocol.messages.shared_replies import (
     CLAIMED_REPLIES_MAX,
     SALT_BYTES,
     SharedReplies,
     SharedReply,
     sign_together,
 )
-from dwcp.wire.signing import SIGNATURE_BYTES, ZERO_HASH, Signer
-from dwcp.wire.watch import TOO_MANY_WATCHES, Page, Pull, page_signing_bytes
+from dwcp_protocol.messages.signing import SIGNATURE_BYTES, ZERO_HASH, Signer
+from dwcp_protocol.messages.watch import TOO_MANY_WATCHES, Page, Pull, page_signing_bytes
 from dwcp_replica.api.envelopes import SIGNATURE
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.api.reply_routes import Answer, ReplyRoutes
@@ -76,6 +75,7 @@ from dwcp_replica.store.admission_rules import AdmissionRules, Verdict
 from dwcp_replica.store.kv.watch_events import PulledEvents
 from dwcp_replica.store.refusals import Refusal, RefusalReason
 from dwcp_replica.store.store import Outcome, Store
+from dwcp_runtime.identity import Ed25519Verifier
 
 RETRY_AFTER_MS: Final = 100
 

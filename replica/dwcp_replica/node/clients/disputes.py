@@ -13,12 +13,12 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import Final
 
-from dwcp.limits import Allowance, Owner
-from dwcp.wire.accusation import Accusation
-from dwcp.wire.forged_answer import ForgedAnswer
-from dwcp.wire.quorum import liars
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.status import ACCUSERS_LISTED_MAX
+from dwcp_protocol.limits import Allowance, Owner
+from dwcp_protocol.messages.accusation import Accusation
+from dwcp_protocol.messages.forged_answer import ForgedAnswer
+from dwcp_protocol.messages.quorum import liars
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.status import ACCUSERS_LISTED_MAX
 from dwcp_replica.consensus.log.shares import shares_of
 
 DISPUTE_MS: Final = 3_600_000

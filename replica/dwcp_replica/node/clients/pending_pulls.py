@@ -24,10 +24,17 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dwcp.limits import FairQueue, Owner
-from dwcp.wire.envelope import BusyReply, Rejected
-from dwcp.wire.operations import Failure
-from dwcp.wire.watch import LAST, EventPosition, Page, Pull, encode_events, hashed_events
+from dwcp_protocol.limits import FairQueue, Owner
+from dwcp_protocol.messages.envelope import BusyReply, Rejected
+from dwcp_protocol.messages.operations import Failure
+from dwcp_protocol.messages.watch import (
+    LAST,
+    EventPosition,
+    Page,
+    Pull,
+    encode_events,
+    hashed_events,
+)
 from dwcp_replica.api.reply_routes import Answer
 from dwcp_replica.consensus.log.shares import shares_of
 from dwcp_replica.limits import NodeLimits
@@ -40,7 +47,7 @@ from dwcp_replica.store.kv.watch_events import (
     trimmed,
 )
 from dwcp_replica.store.store import Store
-from dwcp_runtime.waiting import give_way
+from dwcp_runtime.server.waiting import give_way
 
 AGAIN_S: Final = 0.05
 """The retry interval for pulls that cannot be answered yet."""

@@ -20,17 +20,17 @@ from typing import Final
 
 import msgspec
 
-from dwcp.keys import prefix_end
-from dwcp.limits import FairQueue, Owner
-from dwcp.wire.constants import MAX_ENVELOPE_OPERATIONS, MAX_QUERY_BYTES
-from dwcp.wire.operations import ListRequest, PageRequest, RangeRequest, reads_only
-from dwcp.wire.query import Query, QueryBody, decode_query_body
+from dwcp_protocol.keys import prefix_end
+from dwcp_protocol.limits import FairQueue, Owner
+from dwcp_protocol.messages.constants import MAX_ENVELOPE_OPERATIONS, MAX_QUERY_BYTES
+from dwcp_protocol.messages.operations import ListRequest, PageRequest, RangeRequest, reads_only
+from dwcp_protocol.messages.query import Query, QueryBody, decode_query_body
 from dwcp_replica.consensus.log.shares import shares_of
 from dwcp_replica.limits import NodeLimits
 from dwcp_replica.store.layout import LIVE, bounds
 from dwcp_replica.store.refusals import RefusalReason
 from dwcp_replica.store.store import Store
-from dwcp_runtime.waiting import give_way, until_next_s
+from dwcp_runtime.server.waiting import give_way, until_next_s
 
 QUERIES_MAX: Final = 512
 BYTES_MAX: Final = 32 * 1024 * 1024

@@ -30,16 +30,18 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, Protocol, TypeVar
 
-from dwcp.crdt import Operation
-from dwcp.crdt.replication.exchanges import Link
-from dwcp.keys import document_key
-from dwcp.wire.documents.gossip import ClientGossip, encode_gossip
-from dwcp.wire.documents.operations import Receipt
-from dwcp.wire.documents.strategies import StrategyRule
-from dwcp.wire.envelope import Envelope
-from dwcp.wire.operations import DocumentRequest
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.signing import Signer
+from dwcp_protocol.cluster.backup import Versions, Witness
+from dwcp_protocol.cluster.gossip import GossipMessage
+from dwcp_protocol.crdt import Operation
+from dwcp_protocol.crdt.replication.exchanges import Link
+from dwcp_protocol.keys import document_key
+from dwcp_protocol.messages.documents.gossip import ClientGossip, encode_gossip
+from dwcp_protocol.messages.documents.operations import Receipt
+from dwcp_protocol.messages.documents.strategies import StrategyRule
+from dwcp_protocol.messages.envelope import Envelope
+from dwcp_protocol.messages.operations import DocumentRequest
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.signing import Signer
 from dwcp_replica.api.host import DocumentsBusyError
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.documents.gossip import CLIENTS
@@ -51,8 +53,6 @@ from dwcp_replica.store.backup.documents import Holding, holdings_of, witness_of
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.kv.tables import DocumentChange
 from dwcp_replica.store.layout import encode
-from dwcp_runtime.wire.backup import Versions, Witness
-from dwcp_runtime.wire.gossip import GossipMessage
 
 REQUEST_BYTES: Final = 8192
 """In the queue, each HTTP request counts as this many bytes."""

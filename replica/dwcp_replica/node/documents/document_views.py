@@ -15,20 +15,20 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
-from dwcp.crdt import (
+from dwcp_protocol.crdt import (
     Document,
     DocumentStore,
     Resolutions,
     show,
 )
-from dwcp.crdt.document_state import Contested
-from dwcp.crdt.history import answer_of, describe
-from dwcp.documents.strategies import choose
-from dwcp.wire.documents.strategies import StrategyRule
-from dwcp.wire.records import EpochRecord
+from dwcp_protocol.crdt.document_state import Contested
+from dwcp_protocol.crdt.history import answer_of, describe
+from dwcp_protocol.messages.documents.strategies import StrategyRule
+from dwcp_protocol.messages.records import EpochRecord
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.documents import Partitions
-from dwcp_runtime.waiting import monotonic_ms
+from dwcp_runtime.documents.strategies import choose
+from dwcp_runtime.server.waiting import monotonic_ms
 
 _log = logging.getLogger(__name__)
 

@@ -18,13 +18,13 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Final
 
-from dwcp.crdt import Document, DocumentStore, Operation
-from dwcp.documents.errors import DocumentFileError, DocumentFileFull
-from dwcp.documents.file import Marks
+from dwcp_protocol.crdt import Document, DocumentStore, Operation
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.durable.document_file import MemberDocumentFile, is_damage
 from dwcp_replica.durable.faults import DiskFailure
 from dwcp_replica.node.damage import report_damage, report_repair, report_repair_put_off, run_steps
+from dwcp_runtime.documents.errors import DocumentFileError, DocumentFileFull
+from dwcp_runtime.documents.file import Marks
 
 SAVED_AT_ONCE_MAX: Final = 4096
 DISK_FULL_RETRY_S: Final = 1.0

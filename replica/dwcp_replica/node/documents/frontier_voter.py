@@ -36,12 +36,10 @@ from dataclasses import dataclass, field
 from itertools import chain, islice, zip_longest
 from typing import Final
 
-from dwcp.crdt import Document, OperationRefused
-from dwcp.documents.fetch_image import ImageFetcher, compute_image
-from dwcp.documents.file import Marks
-from dwcp.wire.constants import FRONTIER_BATCH_MAX, FRONTIER_VOTES_MAX
-from dwcp.wire.documents.frontiers import Frontier, FrontierVoteBatch, image_digest
-from dwcp.wire.envelope import Envelope
+from dwcp_protocol.crdt import Document, OperationRefused
+from dwcp_protocol.messages.constants import FRONTIER_BATCH_MAX, FRONTIER_VOTES_MAX
+from dwcp_protocol.messages.documents.frontiers import Frontier, FrontierVoteBatch, image_digest
+from dwcp_protocol.messages.envelope import Envelope
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.documents import compaction
 from dwcp_replica.node.documents.job_queue import TURN_S
@@ -49,6 +47,8 @@ from dwcp_replica.node.documents.member_documents import MemberDocuments
 from dwcp_replica.store.kv.frontiers import Votes
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.member_operations import member_envelope
+from dwcp_runtime.documents.fetch_image import ImageFetcher, compute_image
+from dwcp_runtime.documents.file import Marks
 
 MARKS_MAX: Final = 64
 SAVE_CLOCK_S: Final = 60.0

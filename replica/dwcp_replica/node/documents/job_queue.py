@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Callable, Hashable
 from typing import Final
 
-from dwcp.limits import FairQueue
+from dwcp_protocol.limits import FairQueue
 
 JOB_BYTES: Final = 256
 """The approximate memory overhead of a job, which is added to the size of its message."""

@@ -25,7 +25,8 @@ from typing import Any, Final, Protocol
 
 import msgspec
 
-from dwcp.crdt import (
+from dwcp_protocol.cluster.gossip import Digests, GossipMessage, Receipts, RootDigest, Versions
+from dwcp_protocol.crdt import (
     Document,
     DocumentStore,
     Operation,
@@ -34,15 +35,12 @@ from dwcp.crdt import (
     document_of,
     make_receipt,
 )
-from dwcp.crdt.authors import EpochAuthors
-from dwcp.crdt.document_state import Contested
-from dwcp.crdt.replication.exchanges import RETRY_MS, DocumentUpdate, Link
-from dwcp.documents.errors import DocumentFileError, log_failure
-from dwcp.documents.file import Marks
-from dwcp.identity import Ed25519Verifier
-from dwcp.limits import Allowance
-from dwcp.wire.documents.frontiers import Frontier
-from dwcp.wire.documents.gossip import (
+from dwcp_protocol.crdt.authors import EpochAuthors
+from dwcp_protocol.crdt.document_state import Contested
+from dwcp_protocol.crdt.replication.exchanges import RETRY_MS, DocumentUpdate, Link
+from dwcp_protocol.limits import Allowance
+from dwcp_protocol.messages.documents.frontiers import Frontier
+from dwcp_protocol.messages.documents.gossip import (
     CLAIMS_MAX,
     Claim,
     ClientGossip,
@@ -53,11 +51,11 @@ from dwcp.wire.documents.gossip import (
     Push,
     Subscribe,
 )
-from dwcp.wire.documents.operations import Receipt, SyncMessage, decode_operation
-from dwcp.wire.operations import DocumentRequest
-from dwcp.wire.quorum import faulty_max
-from dwcp.wire.records import EpochRecord, scope_of
-from dwcp.wire.signing import Signer
+from dwcp_protocol.messages.documents.operations import Receipt, SyncMessage, decode_operation
+from dwcp_protocol.messages.operations import DocumentRequest
+from dwcp_protocol.messages.quorum import faulty_max
+from dwcp_protocol.messages.records import EpochRecord, scope_of
+from dwcp_protocol.messages.signing import Signer
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.documents import Gossip
 from dwcp_replica.documents.catch_up import DocumentCatchUp
@@ -71,8 +69,10 @@ from dwcp_replica.limits import NodeLimits
 from dwcp_replica.net.throttle import BYTE_S, CHECK_S, peer_allowance
 from dwcp_replica.node.documents.document_views import DocumentViews
 from dwcp_replica.node.documents.document_writer import DocumentWriter
-from dwcp_runtime.waiting import monotonic_ms
-from dwcp_runtime.wire.gossip import Digests, GossipMessage, Receipts, RootDigest, Versions
+from dwcp_runtime.documents.errors import DocumentFileError, log_failure
+from dwcp_runtime.documents.file import Marks
+from dwcp_runtime.identity import Ed25519Verifier
+from dwcp_runtime.server.waiting import monotonic_ms
 
 TICK_S: Final = 0.1
 

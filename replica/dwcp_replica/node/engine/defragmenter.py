@@ -23,11 +23,11 @@ from concurrent.futures import Executor
 from dataclasses import dataclass
 from typing import Final
 
+from dwcp_protocol.cluster.volume import MIB, Shares
 from dwcp_replica.durable.faults import DiskFull
 from dwcp_replica.node.engine.log_compactor import LogCompactor
 from dwcp_replica.node.startup import Recovered
 from dwcp_runtime.progress import PLAIN_LINE_S, Progress, ProgressMeter
-from dwcp_runtime.wire.volume import MIB, Shares
 
 DEFRAGMENT_EVERY_S: Final = 600.0
 """The minimum time between two automatic copies.

@@ -20,13 +20,13 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
-from dwcp.limits import FairQueue
-from dwcp.wire.records import EpochRecord
+from dwcp_protocol.cluster.peer import Append, PeerMessage, PrePrepare
+from dwcp_protocol.limits import FairQueue
+from dwcp_protocol.messages.records import EpochRecord
 from dwcp_replica.consensus.effects import FromPeer, Input, Ready
 from dwcp_replica.consensus.epochs.protocol_choice import Preference
 from dwcp_replica.net.throttle import CHECK_S, Throttle
 from dwcp_replica.node.engine.signatures import SignatureFinder, SignatureGate, is_quick
-from dwcp_runtime.wire.peer import Append, PeerMessage, PrePrepare
 
 HELD_MAX: Final = 256
 HELD_BYTES_MAX: Final = 8 * 1024 * 1024

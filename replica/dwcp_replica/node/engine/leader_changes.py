@@ -16,8 +16,8 @@ import time
 from collections import Counter
 from collections.abc import Callable
 
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.status import LeaderChange, LeaderChangeReason
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.status import LeaderChange, LeaderChangeReason
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.consensus.effects import (
     EpochEntered,

@@ -23,6 +23,7 @@ from collections.abc import Callable
 from concurrent.futures import Executor
 from typing import Final
 
+from dwcp_protocol.cluster.volume import Shares
 from dwcp_replica.consensus.effects import Record
 from dwcp_replica.durable.archive import Archive
 from dwcp_replica.durable.faults import DiskFull
@@ -32,7 +33,6 @@ from dwcp_replica.durable.wal import Wal
 from dwcp_replica.node.config import NodeConfig
 from dwcp_replica.node.damage import report_repair, run_steps
 from dwcp_replica.store.store import Store
-from dwcp_runtime.wire.volume import Shares
 
 SPREAD_MAX: Final = 1.25
 """Each member raises its compaction thresholds by a random factor between 1 and this value.

@@ -26,8 +26,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, Protocol
 
-from dwcp.system import thread_ms
-from dwcp.wire.records import EpochRecord
+from dwcp_protocol.cluster.log import Entry
+from dwcp_protocol.messages.records import EpochRecord
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.consensus.effects import (
     Applied,
@@ -59,7 +59,7 @@ from dwcp_replica.store.checkpoint_store import CheckpointStore
 from dwcp_replica.store.comparison import StateComparison
 from dwcp_replica.store.records import View
 from dwcp_replica.store.store import Outcome, Store
-from dwcp_runtime.wire.log import Entry
+from dwcp_runtime.system import thread_ms
 
 STEPS_AT_ONCE_MAX: Final = 128
 """Yield to the event loop after this many events."""

@@ -21,15 +21,8 @@ from typing import Final
 
 import msgspec
 
-from dwcp.identity import Ed25519Verifier
-from dwcp.limits import FairQueue
-from dwcp.wire.chain import Certificate, EntryHeader, vote_signing_bytes
-from dwcp.wire.envelope import Envelope, envelope_check
-from dwcp.wire.query import Query, query_signing_bytes
-from dwcp.wire.records import EpochRecord, scope_of
-from dwcp.wire.signing import SIGNATURE_BYTES, Check
-from dwcp_runtime.wire.log import Entry
-from dwcp_runtime.wire.peer import (
+from dwcp_protocol.cluster.log import Entry
+from dwcp_protocol.cluster.peer import (
     AnyElection,
     Append,
     Elections,
@@ -42,6 +35,13 @@ from dwcp_runtime.wire.peer import (
     VoteCertificate,
     VoteRequest,
 )
+from dwcp_protocol.limits import FairQueue
+from dwcp_protocol.messages.chain import Certificate, EntryHeader, vote_signing_bytes
+from dwcp_protocol.messages.envelope import Envelope, envelope_check
+from dwcp_protocol.messages.query import Query, query_signing_bytes
+from dwcp_protocol.messages.records import EpochRecord, scope_of
+from dwcp_protocol.messages.signing import SIGNATURE_BYTES, Check
+from dwcp_runtime.identity import Ed25519Verifier
 
 CHECKS_PER_MESSAGE_MAX: Final = 4096
 CLIENTS: Final = -1

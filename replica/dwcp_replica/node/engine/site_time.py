@@ -21,10 +21,10 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from dwcp.limits import Allowance, Owner
-from dwcp.wire.records import EpochRecord
+from dwcp_protocol.cluster.peer import Forward
+from dwcp_protocol.limits import Allowance, Owner
+from dwcp_protocol.messages.records import EpochRecord
 from dwcp_replica.consensus.log.shares import shares_of
-from dwcp_runtime.wire.peer import Forward
 
 ACTIVE_MS: Final = 1000
 """How long a site keeps counting as active after its last request or pause."""

@@ -1,6 +1,6 @@
 """Keeps a member's volume from filling up.
 
-The state, the log and the evidence each have a *share* of the volume (dwcp_runtime/wire/volume.py).
+The state, the log and the evidence each have a *share* of the volume (cluster/volume.py).
 Evidence is the archive of signed log headers, which can prove later that a member has lied. It is
 kept only for the current epoch.
 
@@ -26,9 +26,10 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
-from dwcp.wire.reports import DiskReport
-from dwcp.wire.signing import Signer
-from dwcp.wire.status import DiskView
+from dwcp_protocol.cluster.volume import MIB, Shares
+from dwcp_protocol.messages.reports import DiskReport
+from dwcp_protocol.messages.signing import Signer
+from dwcp_protocol.messages.status import DiskView
 from dwcp_replica.consensus.effects import Refresh, Submit
 from dwcp_replica.durable import space
 from dwcp_replica.durable.faults import DiskFull
@@ -38,8 +39,7 @@ from dwcp_replica.node.engine.runner import Engine
 from dwcp_replica.node.startup import Recovered
 from dwcp_replica.store.kv.disks import NO_REPORT, is_news
 from dwcp_replica.store.member_operations import member_envelope
-from dwcp_runtime.waiting import until_next_s, wait_at_most
-from dwcp_runtime.wire.volume import MIB, Shares
+from dwcp_runtime.server.waiting import until_next_s, wait_at_most
 
 BUSY_POLL_S: Final = 0.05
 CHECK_S: Final = 0.005

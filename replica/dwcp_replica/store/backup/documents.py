@@ -33,19 +33,7 @@ from typing import Final
 
 import msgspec
 
-from dwcp.crdt import Document, DocumentStore, Operation, Rules, document_of
-from dwcp.crdt.authors import EpochAuthors
-from dwcp.wire.constants import MAX_HEADS
-from dwcp.wire.documents.frontiers import Frontier, image_digest
-from dwcp.wire.documents.operations import decode_operation
-from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.operations import DocumentRequest
-from dwcp.wire.quorum import liars, quorum
-from dwcp.wire.signing import SIGNATURE_BYTES, ZERO_HASH, Signer, Verifier, digest
-from dwcp_replica.store.backup.errors import BackupFaultError
-from dwcp_replica.store.backup.loss import Loss
-from dwcp_replica.store.kv.tables import DocumentChange
-from dwcp_runtime.wire.backup import (
+from dwcp_protocol.cluster.backup import (
     BackupDocument,
     BackupEnd,
     BackupImage,
@@ -56,6 +44,18 @@ from dwcp_runtime.wire.backup import (
     Versions,
     Witness,
 )
+from dwcp_protocol.crdt import Document, DocumentStore, Operation, Rules, document_of
+from dwcp_protocol.crdt.authors import EpochAuthors
+from dwcp_protocol.messages.constants import MAX_HEADS
+from dwcp_protocol.messages.documents.frontiers import Frontier, image_digest
+from dwcp_protocol.messages.documents.operations import decode_operation
+from dwcp_protocol.messages.epoch_chain import RecordChain
+from dwcp_protocol.messages.operations import DocumentRequest
+from dwcp_protocol.messages.quorum import liars, quorum
+from dwcp_protocol.messages.signing import SIGNATURE_BYTES, ZERO_HASH, Signer, Verifier, digest
+from dwcp_replica.store.backup.errors import BackupFaultError
+from dwcp_replica.store.backup.loss import Loss
+from dwcp_replica.store.kv.tables import DocumentChange
 
 PART_BYTES: Final = 1024 * 1024
 OPERATION_OVERHEAD_BYTES: Final = 120

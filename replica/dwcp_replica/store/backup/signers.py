@@ -27,9 +27,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from dwcp.trusted_history import Finding, TrustedHistory, Verdict, weakest
-from dwcp.wire.chain import Certificate
-from dwcp.wire.records import EpochRecord
+from dwcp_protocol.messages.chain import Certificate
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.trusted_history import Finding, TrustedHistory, Verdict, weakest
 
 
 def signers_of(certificate: Certificate, record: EpochRecord) -> set[bytes]:

@@ -1,6 +1,6 @@
 """Writes and restores backups of the replicated state. Every part is verified when it is restored.
 
-A backup is a stream of *parts* (dwcp_runtime/wire/backup.py). The writer keeps only one part in
+A backup is a stream of *parts* (cluster/backup.py). The writer keeps only one part in
 memory at a time. `Importer` checks the parts in this order:
 
 1. The *head* describes the cluster's epochs.
@@ -34,36 +34,7 @@ from typing import Any, Final
 
 import msgspec
 
-from dwcp.crdt import OperationRefused
-from dwcp.trusted_history import RefutedError, TrustedHistory
-from dwcp.wire.chain import Certificate, EntryHeader
-from dwcp.wire.constants import KEY_BYTES_MAX, REBALANCE_EVERY, VALUE_BYTES_MAX
-from dwcp.wire.documents.frontiers import Frontier, image_digest
-from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.records import (
-    OTHER_FORMAT,
-    EpochRecord,
-    Origin,
-    check_genesis,
-    is_complete,
-    new_version_problem,
-    old_version_problem,
-    scope_of,
-)
-from dwcp.wire.signing import ZERO_HASH, Verifier
-from dwcp_replica.consensus.log.certificates import Membership
-from dwcp_replica.consensus.outline import Outline
-from dwcp_replica.store.backup.documents import PART_BYTES, DocumentImporter
-from dwcp_replica.store.backup.errors import BackupFaultError, UncheckableError
-from dwcp_replica.store.backup.loss import Loss
-from dwcp_replica.store.backup.signers import BackupSigners, signers_of
-from dwcp_replica.store.failed_steps import FAILED, MachineError, OverruledError
-from dwcp_replica.store.layout import TRAIL, after
-from dwcp_replica.store.machine import ResultMarks, UnnamedMachineError
-from dwcp_replica.store.modes import MODES
-from dwcp_replica.store.records import StateRecords, View
-from dwcp_replica.store.store import ROOT, Root, Store
-from dwcp_runtime.wire.backup import (
+from dwcp_protocol.cluster.backup import (
     FORMAT,
     BackupEnd,
     BackupEntries,
@@ -77,8 +48,37 @@ from dwcp_runtime.wire.backup import (
     ResultMark,
     SkippedCommands,
 )
-from dwcp_runtime.wire.log import Batch, Entry, batch_digest
-from dwcp_runtime.wire.state import StateRange
+from dwcp_protocol.cluster.log import Batch, Entry, batch_digest
+from dwcp_protocol.cluster.state import StateRange
+from dwcp_protocol.crdt import OperationRefused
+from dwcp_protocol.messages.chain import Certificate, EntryHeader
+from dwcp_protocol.messages.constants import KEY_BYTES_MAX, REBALANCE_EVERY, VALUE_BYTES_MAX
+from dwcp_protocol.messages.documents.frontiers import Frontier, image_digest
+from dwcp_protocol.messages.epoch_chain import RecordChain
+from dwcp_protocol.messages.records import (
+    OTHER_FORMAT,
+    EpochRecord,
+    Origin,
+    check_genesis,
+    is_complete,
+    new_version_problem,
+    old_version_problem,
+    scope_of,
+)
+from dwcp_protocol.messages.signing import ZERO_HASH, Verifier
+from dwcp_protocol.trusted_history import RefutedError, TrustedHistory
+from dwcp_replica.consensus.log.certificates import Membership
+from dwcp_replica.consensus.outline import Outline
+from dwcp_replica.store.backup.documents import PART_BYTES, DocumentImporter
+from dwcp_replica.store.backup.errors import BackupFaultError, UncheckableError
+from dwcp_replica.store.backup.loss import Loss
+from dwcp_replica.store.backup.signers import BackupSigners, signers_of
+from dwcp_replica.store.failed_steps import FAILED, MachineError, OverruledError
+from dwcp_replica.store.layout import TRAIL, after
+from dwcp_replica.store.machine import ResultMarks, UnnamedMachineError
+from dwcp_replica.store.modes import MODES
+from dwcp_replica.store.records import StateRecords, View
+from dwcp_replica.store.store import ROOT, Root, Store
 
 HEADER_BYTES: Final = 170
 SAVE_BYTES: Final = 4 * 1024 * 1024

@@ -29,27 +29,27 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from dwcp.keys import KeyRights, grants_of, intervals_used
-from dwcp.wire import operations as wire
-from dwcp.wire.audit import SITE_OWNER
-from dwcp.wire.constants import GRANTS_PER_UNIT
-from dwcp.wire.documents.frontiers import FrontierGetRequest
-from dwcp.wire.operations import (
+from dwcp_protocol.keys import KeyRights, grants_of, intervals_used
+from dwcp_protocol.messages import operations as wire
+from dwcp_protocol.messages.audit import SITE_OWNER
+from dwcp_protocol.messages.constants import GRANTS_PER_UNIT
+from dwcp_protocol.messages.documents.frontiers import FrontierGetRequest
+from dwcp_protocol.messages.operations import (
     KeyOperation,
     LastChangesRequest,
     PutRequest,
     RangeRequest,
     TxnRequest,
 )
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.rights import (
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.rights import (
     ALL_RIGHTS,
     MACHINE_KEY,
     NO_RIGHTS,
     ClientRights,
     are_within,
 )
-from dwcp.wire.sites import rights_in, sites_of
+from dwcp_protocol.messages.sites import rights_in, sites_of
 from dwcp_replica.store.kv.leases import Leases
 from dwcp_replica.store.meter import WorkMeter
 

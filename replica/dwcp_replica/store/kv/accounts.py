@@ -1,17 +1,17 @@
 """Stores the users and roles of the gateways, which serve etcd's API in front of the cluster.
 
 These accounts are replicated, so that all gateways see the same users and roles. The store keeps
-them as one opaque value with a version number. dwcp.wire.accounts defines the requests.
+them as one opaque value with a version number. messages/accounts.py defines the requests.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-from dwcp.wire.accounts import AccountsGetRequest, AccountsResponse, AccountsSetRequest
-from dwcp.wire.constants import ACCOUNTS_BYTES_MAX
-from dwcp.wire.operations import Failure
-from dwcp.wire.status import LimitUse
+from dwcp_protocol.messages.accounts import AccountsGetRequest, AccountsResponse, AccountsSetRequest
+from dwcp_protocol.messages.constants import ACCOUNTS_BYTES_MAX
+from dwcp_protocol.messages.operations import Failure
+from dwcp_protocol.messages.status import LimitUse
 from dwcp_replica.store import failures
 from dwcp_replica.store.layout import ACCOUNTS, decoder, encode
 from dwcp_replica.store.undo import UndoRecords

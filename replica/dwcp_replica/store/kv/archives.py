@@ -1,4 +1,4 @@
-"""Keeps the hashes of archived audit rows in the replicated state. See dwcp.wire.audit.
+"""Keeps the hashes of archived audit rows in the replicated state. See messages/audit.py.
 
 When the audit trail is full, its oldest rows are dropped. To keep them, an auditor copies the rows
 to an *archive* outside the cluster, one *part* at a time:
@@ -20,17 +20,17 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dwcp.wire import audit
-from dwcp.wire.audit import Archive, Part, PartTree, Span, TrailPosition
-from dwcp.wire.codes import Code
-from dwcp.wire.constants import (
+from dwcp_protocol.messages import audit
+from dwcp_protocol.messages.audit import Archive, Part, PartTree, Span, TrailPosition
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.constants import (
     ARCHIVE_CURSORS_PER_UNIT,
     ARCHIVES_MAX,
     HELD_ARCHIVES_MAX,
     WRITE_UNITS,
 )
-from dwcp.wire.operations import Failure
-from dwcp.wire.reasons import Reason
+from dwcp_protocol.messages.operations import Failure
+from dwcp_protocol.messages.reasons import Reason
 from dwcp_replica.store.kv.access import AccessTable, Caller
 from dwcp_replica.store.layout import ARCHIVE, PREPARED, after, decoder, encode
 from dwcp_replica.store.meter import WorkMeter

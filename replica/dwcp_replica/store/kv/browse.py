@@ -13,8 +13,8 @@ from hashlib import sha256
 
 from msgspec.structs import replace
 
-from dwcp.keys import prefix_end
-from dwcp.wire.constants import (
+from dwcp_protocol.keys import prefix_end
+from dwcp_protocol.messages.constants import (
     HISTORY_KEY_WEIGHT,
     LIST_UNITS_MAX,
     LOOKUP_UNITS,
@@ -22,7 +22,7 @@ from dwcp.wire.constants import (
     PREVIEW_BYTES,
     VERSION_OVERHEAD_BYTES,
 )
-from dwcp.wire.operations import (
+from dwcp_protocol.messages.operations import (
     ChangesRequest,
     ChangesResponse,
     Failure,

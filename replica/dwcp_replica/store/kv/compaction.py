@@ -30,7 +30,7 @@ a limited number of keys per log entry (pending_deletes.py).
 
 from __future__ import annotations
 
-from dwcp.wire.constants import (
+from dwcp_protocol.messages.constants import (
     COMPACT_AHEAD_BYTES_MAX,
     COMPACT_AHEAD_PART,
     EVENTS_PER_SLICE,
@@ -42,7 +42,7 @@ from dwcp.wire.constants import (
     SLICES_PER_REQUEST,
     URGENT_SLICES_MAX,
 )
-from dwcp.wire.records import Settings
+from dwcp_protocol.messages.records import Settings
 from dwcp_replica.store.kv.mvcc import Mvcc
 from dwcp_replica.store.kv.quota import Quota
 

@@ -17,17 +17,17 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from dwcp.wire.codes import Code
-from dwcp.wire.constants import COPIED_BYTES_PER_MS, TURN_MS_MIN
-from dwcp.wire.operations import Failure
-from dwcp.wire.quorum import quorum
-from dwcp.wire.reasons import Reason
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.reports import DiskReport, DiskReported
+from dwcp_protocol.cluster.volume import MIB
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.constants import COPIED_BYTES_PER_MS, TURN_MS_MIN
+from dwcp_protocol.messages.operations import Failure
+from dwcp_protocol.messages.quorum import quorum
+from dwcp_protocol.messages.reasons import Reason
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.reports import DiskReport, DiskReported
 from dwcp_replica.store.kv.head import KeyHead
 from dwcp_replica.store.layout import DISKS, encode
 from dwcp_replica.store.records import WritableRecords
-from dwcp_runtime.wire.volume import MIB
 
 NO_REPORT: Final = DiskReport(0)
 _STALE: Final = Failure(Code.FAILED_PRECONDITION, Reason.STALE_DISK_REPORT)

@@ -27,7 +27,7 @@ from heapq import merge
 from itertools import accumulate, pairwise
 from typing import Final
 
-from dwcp.wire.constants import BLOCK_EVENT_BYTES_MAX, BLOCK_PLACE_MIN, BLOCK_REVISIONS
+from dwcp_protocol.messages.constants import BLOCK_EVENT_BYTES_MAX, BLOCK_PLACE_MIN, BLOCK_REVISIONS
 from dwcp_replica.store.layout import (
     Event,
     EventPointer,

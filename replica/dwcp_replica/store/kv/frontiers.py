@@ -20,24 +20,28 @@ from itertools import islice
 
 from msgspec import Struct
 
-from dwcp.wire.codes import Code
-from dwcp.wire.constants import FRONTIER_DOCUMENTS_MAX, FRONTIER_VOTES_MAX, QUOTA_BYTES_PER_DOCUMENT
-from dwcp.wire.documents.frontiers import (
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.constants import (
+    FRONTIER_DOCUMENTS_MAX,
+    FRONTIER_VOTES_MAX,
+    QUOTA_BYTES_PER_DOCUMENT,
+)
+from dwcp_protocol.messages.documents.frontiers import (
     Frontier,
     FrontierResponse,
     FrontierVote,
     FrontierVoteBatch,
     FrontierVoted,
 )
-from dwcp.wire.documents.names import (
+from dwcp_protocol.messages.documents.names import (
     DocumentListRequest,
     DocumentNames,
 )
-from dwcp.wire.operations import Failure
-from dwcp.wire.quorum import quorum
-from dwcp.wire.reasons import Reason
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.signing import ZERO_HASH
+from dwcp_protocol.messages.operations import Failure
+from dwcp_protocol.messages.quorum import quorum
+from dwcp_protocol.messages.reasons import Reason
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.signing import ZERO_HASH
 from dwcp_replica.store.layout import FRONTIER, VOTES, after, decoder, encode
 from dwcp_replica.store.refusals import STALE_VOTE
 from dwcp_replica.store.undo import UndoRecords

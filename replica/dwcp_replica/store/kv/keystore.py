@@ -18,8 +18,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final, get_args
 
-from dwcp.wire.constants import SETTINGS_BYTES_PER_UNIT
-from dwcp.wire.operations import READ_KINDS, Deferred, Failure, KeyOperation, Result, reads_only
+from dwcp_protocol.messages.constants import SETTINGS_BYTES_PER_UNIT
+from dwcp_protocol.messages.operations import (
+    READ_KINDS,
+    Deferred,
+    Failure,
+    KeyOperation,
+    Result,
+    reads_only,
+)
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.mvcc import PUT_DONE, AppendOnlyError
 from dwcp_replica.store.kv.operations import OPERATIONS, OperationRules

@@ -44,8 +44,8 @@ from itertools import islice
 
 from msgspec import structs
 
-from dwcp.wire.audit import SITE_OWNER, TrailChange
-from dwcp.wire.constants import (
+from dwcp_protocol.messages.audit import SITE_OWNER, TrailChange
+from dwcp_protocol.messages.constants import (
     CREDITS_PER_RENEWAL,
     CREDITS_PER_VOTE,
     LEASES_RESERVED_PART,
@@ -56,7 +56,7 @@ from dwcp.wire.constants import (
     TTL_MIN,
     WRITE_UNITS,
 )
-from dwcp.wire.operations import (
+from dwcp_protocol.messages.operations import (
     Failure,
     LeaseGrantRequest,
     LeaseGrantResponse,
@@ -68,11 +68,11 @@ from dwcp.wire.operations import (
     LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 )
-from dwcp.wire.quorum import liars
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.reports import LeaseVote, LeaseVoted
-from dwcp.wire.sites import sites_of
-from dwcp.wire.status import LimitUse
+from dwcp_protocol.messages.quorum import liars
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.reports import LeaseVote, LeaseVoted
+from dwcp_protocol.messages.sites import sites_of
+from dwcp_protocol.messages.status import LimitUse
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.mvcc import Mvcc
 from dwcp_replica.store.layout import (

@@ -5,7 +5,7 @@ Most limits affect the results of requests, so all members must use the same val
 
 from dataclasses import dataclass
 
-from dwcp.wire.constants import (
+from dwcp_protocol.messages.constants import (
     BROWSE_BYTES_MAX,
     COMPACT_BYTES_MAX,
     DELETE_AT_ONCE_BYTES_MAX,
@@ -31,7 +31,7 @@ from dwcp_replica.store.kv.index import KEY_WEIGHT
 
 @dataclass(frozen=True, slots=True)
 class KeyLimits:
-    """Limits on work, reads, deletes and caches. dwcp.wire.constants explains the defaults."""
+    """Limits on work, reads, deletes and caches. messages/constants.py explains the defaults."""
 
     leases: int = LEASES_MAX
     operation_budget: int = OPERATION_BUDGET

@@ -27,8 +27,8 @@ from typing import Final
 
 from msgspec import structs
 
-from dwcp.wire.audit import TrailChange
-from dwcp.wire.constants import (
+from dwcp_protocol.messages.audit import TrailChange
+from dwcp_protocol.messages.constants import (
     AUDITED_KEYS_MAX,
     KEY_BYTE_WEIGHT,
     LOOKUP_UNITS,
@@ -39,7 +39,7 @@ from dwcp.wire.constants import (
     WRITE_UNITS,
     WRITTEN_KEY_BYTES_PER_UNIT,
 )
-from dwcp.wire.operations import (
+from dwcp_protocol.messages.operations import (
     CompactionRequest,
     CompactionResponse,
     DeleteRangeRequest,

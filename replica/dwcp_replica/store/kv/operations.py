@@ -7,7 +7,7 @@ a request. trail.py uses it to describe the request in the audit trail.
 `OperationRules` is a generic class over the request type and the response type. This lets mypy
 check that the functions in a row fit together.
 
-The request and response types are defined in dwcp.wire.operations. That module also says which
+The request and response types are defined in messages/operations.py. That module also says which
 operations are read-only, and which cluster version they need, because clients must know that too.
 """
 
@@ -20,17 +20,17 @@ from typing import Any, Final, Generic, TypedDict, TypeVar, get_args
 
 import msgspec
 
-from dwcp.keys import document_key
-from dwcp.wire import accounts, audit
-from dwcp.wire import operations as wire
-from dwcp.wire.audit import OK, Detail, TrailChange
-from dwcp.wire.codes import Code
-from dwcp.wire.constants import LAST_CHANGE_BYTES, LEASE_ID_BYTES
-from dwcp.wire.documents import frontiers, names, strategies
-from dwcp.wire.documents.operations import decode_operation
-from dwcp.wire.operations import Failure, Result
-from dwcp.wire.reasons import Reason
-from dwcp.wire.reports import HandOverRequest
+from dwcp_protocol.keys import document_key
+from dwcp_protocol.messages import accounts, audit
+from dwcp_protocol.messages import operations as wire
+from dwcp_protocol.messages.audit import OK, Detail, TrailChange
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.constants import LAST_CHANGE_BYTES, LEASE_ID_BYTES
+from dwcp_protocol.messages.documents import frontiers, names, strategies
+from dwcp_protocol.messages.documents.operations import decode_operation
+from dwcp_protocol.messages.operations import Failure, Result
+from dwcp_protocol.messages.reasons import Reason
+from dwcp_protocol.messages.reports import HandOverRequest
 from dwcp_replica.store.failures import PERMISSION_DENIED
 from dwcp_replica.store.kv import browse, txn
 from dwcp_replica.store.kv.access import AccessTable, Caller

@@ -48,7 +48,7 @@ from typing import Any, Final, TypeVar
 from msgspec import Struct
 from sortedcontainers import SortedDict, SortedList, SortedSet
 
-from dwcp.wire.constants import (
+from dwcp_protocol.messages.constants import (
     COUNTED_LISTS_MAX,
     KEY_BYTE_WEIGHT,
     KEY_OVERHEAD_BYTES,

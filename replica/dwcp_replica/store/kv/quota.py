@@ -28,7 +28,7 @@ from __future__ import annotations
 
 from msgspec import structs
 
-from dwcp.wire.constants import (
+from dwcp_protocol.messages.constants import (
     FULL_SIXTEENTHS,
     HISTORY_ROOM_PART,
     HISTORY_SIXTEENTHS,
@@ -37,11 +37,11 @@ from dwcp.wire.constants import (
     SIXTEENTHS,
     URGENT_ROOM_BYTES,
 )
-from dwcp.wire.operations import Failure
-from dwcp.wire.records import Settings
-from dwcp.wire.rights import MACHINE_KEY
-from dwcp.wire.sites import Sites
-from dwcp.wire.status import RoomView, StoreView
+from dwcp_protocol.messages.operations import Failure
+from dwcp_protocol.messages.records import Settings
+from dwcp_protocol.messages.rights import MACHINE_KEY
+from dwcp_protocol.messages.sites import Sites
+from dwcp_protocol.messages.status import RoomView, StoreView
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.head import KeyHead
 from dwcp_replica.store.kv.mvcc import Mvcc

@@ -25,8 +25,8 @@ from operator import itemgetter
 
 from msgspec import structs
 
-from dwcp.keys import is_filtered, is_pruned, sorted_kvs
-from dwcp.wire.constants import (
+from dwcp_protocol.keys import is_filtered, is_pruned, sorted_kvs
+from dwcp_protocol.messages.constants import (
     COUNTED_PER_UNIT,
     DROPPED_BYTES_PER_BYTE,
     LATER_EVENTS_MAX,
@@ -38,7 +38,7 @@ from dwcp.wire.constants import (
     UNCHARGED_BYTES_MAX,
     VERSION_OVERHEAD_BYTES,
 )
-from dwcp.wire.operations import (
+from dwcp_protocol.messages.operations import (
     Failure,
     KeyValue,
     PageRequest,

@@ -1,21 +1,21 @@
 """Stores the document settings in the replicated state. Only administrators can change them.
 
 The settings have rules that choose a strategy for conflicts, such as "last write wins". Only the
-rules are stored here. Each reader applies the strategy itself (dwcp.wire.documents.strategies).
+rules are stored here. Each reader applies the strategy itself (messages/documents/strategies.py).
 """
 
 from __future__ import annotations
 
-from dwcp.wire.codes import Code
-from dwcp.wire.constants import RULES_BYTES_MAX
-from dwcp.wire.documents.strategies import (
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.constants import RULES_BYTES_MAX
+from dwcp_protocol.messages.documents.strategies import (
     DocumentSettings,
     StrategiesResponse,
     StrategiesSetRequest,
     rule_problem,
 )
-from dwcp.wire.operations import Failure
-from dwcp.wire.reasons import Reason
+from dwcp_protocol.messages.operations import Failure
+from dwcp_protocol.messages.reasons import Reason
 from dwcp_replica.store.layout import STRATEGIES, decoder, encode
 from dwcp_replica.store.undo import UndoRecords
 

@@ -18,13 +18,13 @@ from collections.abc import Iterator
 
 from msgspec import structs
 
-from dwcp.wire.audit import SITE_OWNER
-from dwcp.wire.constants import CLUSTER_VERSION
-from dwcp.wire.documents.names import DocumentCreateRequest, DocumentDeleteRequest
-from dwcp.wire.operations import DocumentRequest
-from dwcp.wire.records import EpochRecord, Settings
-from dwcp.wire.sites import Sites, sites_of
-from dwcp.wire.status import LimitUse
+from dwcp_protocol.messages.audit import SITE_OWNER
+from dwcp_protocol.messages.constants import CLUSTER_VERSION
+from dwcp_protocol.messages.documents.names import DocumentCreateRequest, DocumentDeleteRequest
+from dwcp_protocol.messages.operations import DocumentRequest
+from dwcp_protocol.messages.records import EpochRecord, Settings
+from dwcp_protocol.messages.sites import Sites, sites_of
+from dwcp_protocol.messages.status import LimitUse
 from dwcp_replica.store.kv.access import AccessTable
 from dwcp_replica.store.kv.accounts import AccountTable
 from dwcp_replica.store.kv.archives import ArchiveTable

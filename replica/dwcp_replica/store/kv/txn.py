@@ -17,8 +17,12 @@ from collections.abc import Callable, Iterator
 from operator import attrgetter, eq, gt, lt, ne
 from typing import Any, Final
 
-from dwcp.wire.constants import MAX_KEY_BYTES, MAX_TXN_OPERATIONS, OVERLAP_CHECKS_PER_UNIT
-from dwcp.wire.operations import (
+from dwcp_protocol.messages.constants import (
+    MAX_KEY_BYTES,
+    MAX_TXN_OPERATIONS,
+    OVERLAP_CHECKS_PER_UNIT,
+)
+from dwcp_protocol.messages.operations import (
     Compare,
     DeleteRangeRequest,
     DeleteRangeResponse,

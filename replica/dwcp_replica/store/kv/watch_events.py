@@ -16,9 +16,9 @@ from typing import Final
 
 from msgspec import Struct, structs
 
-from dwcp.wire.constants import MAX_KEY_BYTES
-from dwcp.wire.operations import KeyValue
-from dwcp.wire.watch import LAST, EventPosition, Pull, WatchEvent
+from dwcp_protocol.messages.constants import MAX_KEY_BYTES
+from dwcp_protocol.messages.operations import KeyValue
+from dwcp_protocol.messages.watch import LAST, EventPosition, Pull, WatchEvent
 from dwcp_replica.store.kv.mvcc import Mvcc
 from dwcp_replica.store.layout import FROM_KEY, Event, clamped, key_value, stored_bytes
 from dwcp_replica.store.meter import UNLIMITED

@@ -26,15 +26,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from dwcp.wire.constants import SITE_WINDOW_MS
-from dwcp.wire.operations import Deferred, Failure
-from dwcp.wire.rights import MACHINE_KEY
-from dwcp.wire.sites import Sites
-from dwcp.wire.status import LimitUse
+from dwcp_protocol.cluster.site_rules import allowance_bytes
+from dwcp_protocol.messages.constants import SITE_WINDOW_MS
+from dwcp_protocol.messages.operations import Deferred, Failure
+from dwcp_protocol.messages.rights import MACHINE_KEY
+from dwcp_protocol.messages.sites import Sites
+from dwcp_protocol.messages.status import LimitUse
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.mvcc import Mvcc
 from dwcp_replica.store.sites.prefix_usage import Usage
-from dwcp_runtime.wire.site_rules import allowance_bytes
 
 
 class SiteQuota:

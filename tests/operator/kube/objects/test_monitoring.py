@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from dwcp.wire.quorum import quorum
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.kube.objects import monitoring
 from dwcp_operator.plan.inconsistency import InconsistencyReason
+from dwcp_protocol.messages.quorum import quorum
 from dwcp_replica.api.metrics import ReplicaMetrics
 from support.kube.subjects import subject
 

@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from dwcp.wire.quorum import quorum
 from dwcp_operator.kube.objects import disruption, network, secrets, storage
 from dwcp_operator.resource.secret_ids import ADMIN, SITE, SecretId
 from dwcp_operator.secret_store import new_key
+from dwcp_protocol.messages.quorum import quorum
 from support.kube.subjects import UID, subject
 
 

@@ -9,7 +9,6 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from dwcp.limits import Backoff
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.kube.api import BACKUP, CLUSTER, ApiError
 from dwcp_operator.kube.objects.backup import BACKUP_LABEL
@@ -19,6 +18,7 @@ from dwcp_operator.kube.process.loops import IDLE_ROUNDS_PER_S, IDLE_S_MIN, Loop
 from dwcp_operator.kube.process.operator import AGE_S_MAX, Operator, OperatorHealth
 from dwcp_operator.kube.process.options import from_environment
 from dwcp_operator.kube.process.scope import WatchScope
+from dwcp_protocol.limits import Backoff
 from support.kube.apiserver import serving
 from support.wait import until
 

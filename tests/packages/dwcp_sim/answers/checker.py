@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from dwcp.wire.envelope import Reply, results_hash
-from dwcp.wire.forged_answer import ForgedAnswer, basis_of
-from dwcp.wire.query import QueryReply
-from dwcp.wire.records import EpochRecord
+from dwcp_protocol.messages.envelope import Reply, results_hash
+from dwcp_protocol.messages.forged_answer import ForgedAnswer, basis_of
+from dwcp_protocol.messages.query import QueryReply
+from dwcp_protocol.messages.records import EpochRecord
 from dwcp_sim.checks.violation import Violation
 from dwcp_sim.world.host import Host
 

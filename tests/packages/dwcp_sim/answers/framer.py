@@ -12,12 +12,12 @@ from random import Random
 
 from msgspec.structs import replace
 
-from dwcp.wire.claims import AnswerClaim, digests_signing_bytes
-from dwcp.wire.envelope import Reply
-from dwcp.wire.forged_answer import WITNESSES_MAX, ForgedAnswer, Testimony, claim_of
-from dwcp.wire.query import QueryReply, query_digests
-from dwcp.wire.shared_replies import SharedReply
-from dwcp.wire.signing import HASH_BYTES, Scope, Signer
+from dwcp_protocol.messages.claims import AnswerClaim, digests_signing_bytes
+from dwcp_protocol.messages.envelope import Reply
+from dwcp_protocol.messages.forged_answer import WITNESSES_MAX, ForgedAnswer, Testimony, claim_of
+from dwcp_protocol.messages.query import QueryReply, query_digests
+from dwcp_protocol.messages.shared_replies import SharedReply
+from dwcp_protocol.messages.signing import HASH_BYTES, Scope, Signer
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,12 +14,12 @@ from typing import Final
 
 import msgspec
 
-from dwcp.wire import operations as wire
-from dwcp.wire.audit import TrailRequest
-from dwcp.wire.envelope import Reply
-from dwcp.wire.forged_answer import ForgedAnswer
-from dwcp.wire.query import Query, QueryBody, QueryReply, Read, query_signing_bytes
-from dwcp.wire.signing import Signer
+from dwcp_protocol.messages import operations as wire
+from dwcp_protocol.messages.audit import TrailRequest
+from dwcp_protocol.messages.envelope import Reply
+from dwcp_protocol.messages.forged_answer import ForgedAnswer
+from dwcp_protocol.messages.query import Query, QueryBody, QueryReply, Read, query_signing_bytes
+from dwcp_protocol.messages.signing import Signer
 from dwcp_replica.consensus.effects import Accuse
 from dwcp_sim.answers.checker import HonestAnswers, check_convictions, reported_forgers
 from dwcp_sim.answers.framer import Framer, statement_of

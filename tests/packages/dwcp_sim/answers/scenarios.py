@@ -6,7 +6,7 @@ from dataclasses import replace
 from random import Random
 from typing import Final
 
-from dwcp.wire.records import Protocol
+from dwcp_protocol.messages.records import Protocol
 from dwcp_sim.faults import Crash, Cut, DamageLog, Fault, LoseVolume, Replace, Resize
 from dwcp_sim.scenario import AnswerPlan, Scenario, derive, tolerated
 

@@ -9,12 +9,12 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
-from dwcp.wire import forged_answer, query, shared_replies
-from dwcp.wire.claims import digests_signing_bytes
-from dwcp.wire.forged_answer import ForgedAnswer
-from dwcp.wire.quorum import liars
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.signing import Scope, Verifier
+from dwcp_protocol.messages import forged_answer, query, shared_replies
+from dwcp_protocol.messages.claims import digests_signing_bytes
+from dwcp_protocol.messages.forged_answer import ForgedAnswer
+from dwcp_protocol.messages.quorum import liars
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.signing import Scope, Verifier
 from dwcp_replica.consensus.state import convictions
 from dwcp_replica.store.basis import Basis
 from dwcp_sim.answers.scenarios import FORGER

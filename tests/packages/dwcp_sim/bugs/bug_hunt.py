@@ -11,7 +11,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from dwcp.wire.records import Protocol
+from dwcp_protocol.messages.records import Protocol
 from dwcp_replica.consensus.core import Core
 from dwcp_sim.campaign import attempt
 from dwcp_sim.explore.scenes import ALL, explore

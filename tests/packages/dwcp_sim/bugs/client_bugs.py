@@ -15,8 +15,8 @@ from dwcp._session.epoch_follower import RecordRequests
 from dwcp._session.pending_query import Copy, PendingQuery
 from dwcp._session.reply_checker import results_of
 from dwcp._watches import watch_core
-from dwcp.wire.codes import ANSWER_DROPPED
-from dwcp.wire.operations import EnvelopeFailure
+from dwcp_protocol.messages.codes import ANSWER_DROPPED
+from dwcp_protocol.messages.operations import EnvelopeFailure
 from dwcp_replica.store.sessions import Sessions
 from dwcp_replica.store.store import Outcome, Store
 from dwcp_sim.bugs.bug_hunt import Patches, Setting

@@ -7,9 +7,9 @@ from typing import Any, Final
 
 import msgspec
 
+from dwcp_protocol.cluster.switch import SwitchRequest
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.epochs.manager import EpochManager
-from dwcp_runtime.wire.switch import SwitchRequest
 from dwcp_sim.bugs.bug_hunt import Patches, Setting
 from dwcp_sim.faults import Lose
 from dwcp_sim.scenario import FAULTS_MS, SmallStore

@@ -9,9 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from dwcp.wire import epoch_chain
-from dwcp.wire.chain import EntryHeader, vote_signing_bytes
-from dwcp.wire.epoch_chain import RecordChain, slot_signing_bytes
+from dwcp_protocol.cluster.epochs import EpochReady, SlotVote
+from dwcp_protocol.cluster.peer import Prepare
+from dwcp_protocol.messages import epoch_chain
+from dwcp_protocol.messages.chain import EntryHeader, vote_signing_bytes
+from dwcp_protocol.messages.epoch_chain import RecordChain, slot_signing_bytes
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.effects import SealedRecord, SlotPreparedRecord, SlotVoteRecord
 from dwcp_replica.consensus.epochs import idle, seals, slot, succession, values
@@ -25,8 +27,6 @@ from dwcp_replica.consensus.state.certificates import Certificates
 from dwcp_replica.consensus.state.checkpoints import Checkpoints
 from dwcp_replica.consensus.state.epoch_end import EpochEnd
 from dwcp_replica.consensus.state.phase import EpochPhase, Phase
-from dwcp_runtime.wire.epochs import EpochReady, SlotVote
-from dwcp_runtime.wire.peer import Prepare
 from dwcp_sim.bugs.bug_hunt import Patches, Setting
 from dwcp_sim.faults import (
     Crash,

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from dwcp.wire.chain import Certificate
-from dwcp.wire.epoch_chain import CertifiedRecord
+from dwcp_protocol.messages.chain import Certificate
+from dwcp_protocol.messages.epoch_chain import CertifiedRecord
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.epochs import seals, slot
 from dwcp_replica.consensus.rules import evidence

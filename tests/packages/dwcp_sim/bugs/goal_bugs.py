@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from dwcp._session.request_sampler import RequestSampler
-from dwcp.wire.records import Protocol
+from dwcp_protocol.messages.records import Protocol
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.log.request_pool import RequestPool
 from dwcp_replica.consensus.rules import peers

@@ -9,11 +9,20 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from dwcp.wire import epoch_chain
-from dwcp.wire.chain import vote_signing_bytes
-from dwcp.wire.epoch_chain import slot_signing_bytes
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.signing import Scope
+from dwcp_protocol.cluster.epochs import (
+    Panic,
+    Seal,
+    SlotCertificate,
+    SlotChange,
+    SlotValue,
+    SlotVote,
+)
+from dwcp_protocol.cluster.peer import Commit
+from dwcp_protocol.messages import epoch_chain
+from dwcp_protocol.messages.chain import vote_signing_bytes
+from dwcp_protocol.messages.epoch_chain import slot_signing_bytes
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.signing import Scope
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.epochs import slot, succession, values
 from dwcp_replica.consensus.epochs.manager import EpochManager
@@ -27,8 +36,6 @@ from dwcp_replica.consensus.pbft.state import PbftCore
 from dwcp_replica.consensus.raft import election
 from dwcp_replica.consensus.raft.state import RaftCore
 from dwcp_replica.consensus.state.epoch_end import SlotVotes
-from dwcp_runtime.wire.epochs import Panic, Seal, SlotCertificate, SlotChange, SlotValue, SlotVote
-from dwcp_runtime.wire.peer import Commit
 from dwcp_sim.bugs.bug_hunt import Exploration, Patches, SearchSpace, Setting
 from dwcp_sim.bugs.epoch_bugs import JOINING
 from dwcp_sim.explore import invariants, scene_builder

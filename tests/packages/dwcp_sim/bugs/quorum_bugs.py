@@ -12,9 +12,11 @@ from msgspec import structs
 from dwcp._session.pending_query import PendingQuery
 from dwcp._session.reads import Reads
 from dwcp._session.reply_checker import ReplyChecker
-from dwcp.wire.chain import Certificate, EntryHeader, VoteSig, vote_signing_bytes
-from dwcp.wire.operations import PutRequest, PutResponse, RangeRequest
-from dwcp.wire.records import EpochRecord
+from dwcp_protocol.cluster.log import Contradiction, DoubleVote, Entry, decode_batch
+from dwcp_protocol.cluster.peer import CheckpointVote, Commit, Prepare
+from dwcp_protocol.messages.chain import Certificate, EntryHeader, VoteSig, vote_signing_bytes
+from dwcp_protocol.messages.operations import PutRequest, PutResponse, RangeRequest
+from dwcp_protocol.messages.records import EpochRecord
 from dwcp_replica.consensus import budget
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.effects import CertificateRecord, CheckpointStable
@@ -28,8 +30,6 @@ from dwcp_replica.consensus.status import EngineStatus
 from dwcp_replica.consensus.transfer import catchup, checkpoints
 from dwcp_replica.store.kv.mvcc import Mvcc
 from dwcp_replica.store.kv.ranges import Ranges
-from dwcp_runtime.wire.log import Contradiction, DoubleVote, Entry, decode_batch
-from dwcp_runtime.wire.peer import CheckpointVote, Commit, Prepare
 from dwcp_sim.bugs.bug_hunt import Patches
 from dwcp_sim.world.client_api import ClientApi
 

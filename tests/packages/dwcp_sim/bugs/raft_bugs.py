@@ -9,7 +9,9 @@ from typing import Any
 
 import msgspec
 
-from dwcp.wire.chain import Certificate, EntryHeader, vote_signing_bytes
+from dwcp_protocol.cluster.log import Entry
+from dwcp_protocol.cluster.peer import Append, Commit, Prepare, VoteRequest
+from dwcp_protocol.messages.chain import Certificate, EntryHeader, vote_signing_bytes
 from dwcp_replica.consensus.effects import TermRecord, ViewChangeReason
 from dwcp_replica.consensus.log import elections
 from dwcp_replica.consensus.log.certificates import Membership
@@ -27,8 +29,6 @@ from dwcp_replica.consensus.raft.progress import Progress
 from dwcp_replica.consensus.raft.state import RaftCore, StagedEntries
 from dwcp_replica.consensus.rules import evidence, tally
 from dwcp_replica.consensus.state.phase import EpochPhase, Step
-from dwcp_runtime.wire.log import Entry
-from dwcp_runtime.wire.peer import Append, Commit, Prepare, VoteRequest
 from dwcp_sim.bugs.bug_hunt import Patches
 
 # --- certificates --------------------------------------------------------------------------------

@@ -9,7 +9,8 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from dwcp.wire.chain import vote_signing_bytes
+from dwcp_protocol.cluster.peer import Prepare, ViewChange
+from dwcp_protocol.messages.chain import vote_signing_bytes
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.effects import EntryRecord, Record, ViewChangeReason, ViewChangeRecord
 from dwcp_replica.consensus.log import elections, recover_rule
@@ -23,7 +24,6 @@ from dwcp_replica.consensus.replica import Replica
 from dwcp_replica.consensus.rules import proposals, suspicion
 from dwcp_replica.store.sessions import Fresh, Sessions, StoredReply
 from dwcp_replica.store.store import Store
-from dwcp_runtime.wire.peer import Prepare, ViewChange
 from dwcp_sim.bugs.bug_hunt import Patches
 from dwcp_sim.world.disk import Disk
 from dwcp_sim.world.host import Host

@@ -8,17 +8,17 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from dwcp.wire.constants import CLUSTER_VERSION
-from dwcp.wire.signing import ZERO_HASH
-from dwcp.wire.sites import Approval, Sites, SitesOrder
+from dwcp_protocol.cluster import site_rules
+from dwcp_protocol.cluster.switch import SitesSwitch, VersionOffer
+from dwcp_protocol.messages.constants import CLUSTER_VERSION
+from dwcp_protocol.messages.signing import ZERO_HASH
+from dwcp_protocol.messages.sites import Approval, Sites, SitesOrder
 from dwcp_replica.consensus import replica
 from dwcp_replica.consensus.epochs import records, site_orders
 from dwcp_replica.consensus.epochs.site_orders import SiteOrders
 from dwcp_replica.consensus.epochs.version import VersionOffers
 from dwcp_replica.consensus.rules import proposals, triggers
 from dwcp_replica.consensus.state.judge import Judge
-from dwcp_runtime.wire import site_rules
-from dwcp_runtime.wire.switch import SitesSwitch, VersionOffer
 from dwcp_sim.bugs.bug_hunt import Patches, Setting
 from dwcp_sim.faults import Fault, Install, SendPanics, SiteAction, SiteChange
 from dwcp_sim.scenario import SitePlan

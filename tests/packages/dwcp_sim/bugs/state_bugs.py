@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from dwcp_protocol.cluster.log import decode_batch
+from dwcp_protocol.cluster.state import StableCheckpoint
 from dwcp_replica.consensus import replica, tables
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.effects import BranchRecord, Record, ViewChangeRecord
@@ -15,8 +17,6 @@ from dwcp_replica.consensus.transfer import state_transfer
 from dwcp_replica.store.kv.pending_deletes import KeyRecords
 from dwcp_replica.store.sessions import Sessions
 from dwcp_replica.store.store import Store
-from dwcp_runtime.wire.log import decode_batch
-from dwcp_runtime.wire.state import StableCheckpoint
 from dwcp_sim.bugs.bug_hunt import Patches
 from dwcp_sim.world.member_state import MemberState
 

@@ -10,9 +10,12 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Any, Final
 
-from dwcp.wire.chain import EntryHeader, vote_signing_bytes
-from dwcp.wire.records import AdminChange
-from dwcp.wire.signing import Verifier
+from dwcp_protocol.cluster.epochs import SwitchProof
+from dwcp_protocol.cluster.peer import Commit
+from dwcp_protocol.cluster.switch import AdminOrder
+from dwcp_protocol.messages.chain import EntryHeader, vote_signing_bytes
+from dwcp_protocol.messages.records import AdminChange
+from dwcp_protocol.messages.signing import Verifier
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.effects import Retired
 from dwcp_replica.consensus.epochs import epoch_switch, seals, slot, values
@@ -24,9 +27,6 @@ from dwcp_replica.consensus.log.recover_rule import Statement, recover
 from dwcp_replica.consensus.raft import leader_role, reads, role
 from dwcp_replica.consensus.raft.state import RaftCore
 from dwcp_replica.consensus.rules import triggers
-from dwcp_runtime.wire.epochs import SwitchProof
-from dwcp_runtime.wire.peer import Commit
-from dwcp_runtime.wire.switch import AdminOrder
 from dwcp_sim.bugs.bug_hunt import Exploration, Patches, SearchSpace, Setting
 from dwcp_sim.bugs.epoch_bugs import DAMAGED_TAIL, JOINING, REFRESHED, acks_after_seal
 from dwcp_sim.explore import invariants

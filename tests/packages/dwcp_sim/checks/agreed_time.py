@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dwcp.wire.constants import INHERITED_MS
+from dwcp_protocol.messages.constants import INHERITED_MS
 from dwcp_sim.scenario import Scenario
 from dwcp_sim.world.host import Host
 

@@ -12,15 +12,20 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
-from dwcp.wire.chain import EntryHeader
-from dwcp.wire.constants import ACCEPTED_INTERVALS, IN_FLIGHT_MAX, WINDOW_INTERVALS
-from dwcp.wire.envelope import decode_results
-from dwcp.wire.forged_answer import ForgedAnswer
-from dwcp.wire.operations import (
+from dwcp_protocol.cluster.epochs import EpochReady
+from dwcp_protocol.cluster.log import Entry, decode_batch
+from dwcp_protocol.cluster.peer import Append, Appended, Commit, PeerMessage, Prepare
+from dwcp_protocol.cluster.switch import SwitchRequest
+from dwcp_protocol.cluster.volume import checkpoint_bytes
+from dwcp_protocol.messages.chain import EntryHeader
+from dwcp_protocol.messages.constants import ACCEPTED_INTERVALS, IN_FLIGHT_MAX, WINDOW_INTERVALS
+from dwcp_protocol.messages.envelope import decode_results
+from dwcp_protocol.messages.forged_answer import ForgedAnswer
+from dwcp_protocol.messages.operations import (
     EnvelopeFailure,
 )
-from dwcp.wire.query import Read, may_be_old
-from dwcp.wire.records import EpochRecord
+from dwcp_protocol.messages.query import Read, may_be_old
+from dwcp_protocol.messages.records import EpochRecord
 from dwcp_replica.consensus.effects import (
     CertificateRecord,
     CheckpointStable,
@@ -45,11 +50,6 @@ from dwcp_replica.consensus.log.request_pool import PENDING_PER_MEMBER_MAX
 from dwcp_replica.consensus.state.peers import MEMBER_REQUEST_EVERY_MS
 from dwcp_replica.net.throttle import FORGERY_REASONS
 from dwcp_replica.store.store import Outcome
-from dwcp_runtime.wire.epochs import EpochReady
-from dwcp_runtime.wire.log import Entry, decode_batch
-from dwcp_runtime.wire.peer import Append, Appended, Commit, PeerMessage, Prepare
-from dwcp_runtime.wire.switch import SwitchRequest
-from dwcp_runtime.wire.volume import checkpoint_bytes
 from dwcp_sim.checks.agreed_time import too_fast
 from dwcp_sim.checks.ledger import BrokenPromiseError
 from dwcp_sim.checks.memory import KEPT_BYTES_MAX, kept_bytes

@@ -14,9 +14,9 @@ from msgspec import structs
 
 from dwcp._session.outcomes import Declined
 from dwcp._session.reply_checker import Lie
-from dwcp.results import Answered
-from dwcp.wire.envelope import decode_results
-from dwcp.wire.operations import (
+from dwcp.kv.results import Answered
+from dwcp_protocol.messages.envelope import decode_results
+from dwcp_protocol.messages.operations import (
     DeleteRangeResponse,
     PageRequest,
     PutResponse,
@@ -24,7 +24,7 @@ from dwcp.wire.operations import (
     Result,
     SessionOpened,
 )
-from dwcp.wire.watch import LAST, Pull
+from dwcp_protocol.messages.watch import LAST, Pull
 from dwcp_replica.store.kv.watch_events import read_page
 from dwcp_replica.store.store import Outcome, Store
 from dwcp_sim.checks.key_histories import key_histories

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
 
-from dwcp.results import Answered
-from dwcp.wire.operations import (
+from dwcp.kv.results import Answered
+from dwcp_protocol.messages.operations import (
     DeleteRangeRequest,
     DeleteRangeResponse,
     PutRequest,

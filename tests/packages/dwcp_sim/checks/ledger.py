@@ -11,22 +11,9 @@ from typing import NamedTuple
 
 import msgspec
 
-from dwcp.wire.chain import Certificate, EntryHeader
-from dwcp.wire.constants import IN_FLIGHT_MAX
-from dwcp_replica.consensus.effects import (
-    BaseRecord,
-    CertificateRecord,
-    ElectionRecord,
-    EnteredRecord,
-    EntryRecord,
-    EvidenceRecord,
-    Record,
-    TermRecord,
-    ViewChangeRecord,
-)
-from dwcp_runtime.wire.epochs import Seal
-from dwcp_runtime.wire.log import DoubleVote, Entry, Equivocation, Fork
-from dwcp_runtime.wire.peer import (
+from dwcp_protocol.cluster.epochs import Seal
+from dwcp_protocol.cluster.log import DoubleVote, Entry, Equivocation, Fork
+from dwcp_protocol.cluster.peer import (
     Append,
     CheckpointVote,
     Commit,
@@ -37,6 +24,19 @@ from dwcp_runtime.wire.peer import (
     ViewChange,
     Vote,
     VoteRequest,
+)
+from dwcp_protocol.messages.chain import Certificate, EntryHeader
+from dwcp_protocol.messages.constants import IN_FLIGHT_MAX
+from dwcp_replica.consensus.effects import (
+    BaseRecord,
+    CertificateRecord,
+    ElectionRecord,
+    EnteredRecord,
+    EntryRecord,
+    EvidenceRecord,
+    Record,
+    TermRecord,
+    ViewChangeRecord,
 )
 
 Position = tuple[int, bytes]

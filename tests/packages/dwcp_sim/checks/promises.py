@@ -10,6 +10,19 @@ from __future__ import annotations
 
 import msgspec
 
+from dwcp_protocol.cluster.epochs import EpochReady, Seal, SlotChange, SlotProposal, SlotVote
+from dwcp_protocol.cluster.log import Equivocation, Fork
+from dwcp_protocol.cluster.peer import (
+    Append,
+    CheckpointVote,
+    Commit,
+    NewView,
+    PeerMessage,
+    Prepare,
+    Transfer,
+    ViewChange,
+    Vote,
+)
 from dwcp_replica.consensus.effects import (
     CertificateRecord,
     ElectionRecord,
@@ -23,19 +36,6 @@ from dwcp_replica.consensus.effects import (
     ViewChangeRecord,
 )
 from dwcp_replica.consensus.epochs.messages import epoch_of
-from dwcp_runtime.wire.epochs import EpochReady, Seal, SlotChange, SlotProposal, SlotVote
-from dwcp_runtime.wire.log import Equivocation, Fork
-from dwcp_runtime.wire.peer import (
-    Append,
-    CheckpointVote,
-    Commit,
-    NewView,
-    PeerMessage,
-    Prepare,
-    Transfer,
-    ViewChange,
-    Vote,
-)
 from dwcp_sim.checks.ledger import BrokenPromiseError, Ledger, Position
 
 LOG_VOTES = Prepare | Commit | CheckpointVote | ViewChange | NewView | Vote | Append | Transfer

@@ -9,11 +9,11 @@ from typing import Final
 
 import msgspec
 
-from dwcp.wire.records import ClientIdentity, EpochRecord, Member, Protocol, scope_of
-from dwcp.wire.rights import ALL_RIGHTS
-from dwcp.wire.signing import Signer
-from dwcp_runtime.wire.admin_orders import admin_change
-from dwcp_runtime.wire.switch import AdminOrder
+from dwcp_protocol.cluster.admin_orders import admin_change
+from dwcp_protocol.cluster.switch import AdminOrder
+from dwcp_protocol.messages.records import ClientIdentity, EpochRecord, Member, Protocol, scope_of
+from dwcp_protocol.messages.rights import ALL_RIGHTS
+from dwcp_protocol.messages.signing import Signer
 from dwcp_sim.world.host import Host
 from dwcp_sim.world.network import World
 

@@ -14,16 +14,16 @@ from dwcp._session.outcomes import Declined, TicketOutcome, Unknown
 from dwcp._session.reads import SEED_BYTES
 from dwcp._session.reply_checker import Lie, ReplicaMessage
 from dwcp._session.session import SessionCore
-from dwcp.limits.transfer import ASK_S_MAX
-from dwcp.results import Answered
-from dwcp.wire.envelope import Envelope, ReleaseReply, Reply, ReplyHash
-from dwcp.wire.epoch_chain import CertifiedRecord
-from dwcp.wire.forged_answer import ForgedAnswer
-from dwcp.wire.operations import OpenSession, Operation, reads_only
-from dwcp.wire.query import Query
-from dwcp.wire.reasons import Reason
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.signing import Signer, Verifier
+from dwcp.kv.results import Answered
+from dwcp_protocol.limits.transfer import ASK_S_MAX
+from dwcp_protocol.messages.envelope import Envelope, ReleaseReply, Reply, ReplyHash
+from dwcp_protocol.messages.epoch_chain import CertifiedRecord
+from dwcp_protocol.messages.forged_answer import ForgedAnswer
+from dwcp_protocol.messages.operations import OpenSession, Operation, reads_only
+from dwcp_protocol.messages.query import Query
+from dwcp_protocol.messages.reasons import Reason
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.signing import Signer, Verifier
 from dwcp_replica.api.withheld_replies import WithheldReplies
 from dwcp_sim.clients.watcher import Watcher
 from dwcp_sim.clients.workload import Workload

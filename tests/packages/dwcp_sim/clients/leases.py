@@ -10,12 +10,12 @@ from collections.abc import Sequence
 from random import Random
 from typing import Final, NamedTuple
 
-from dwcp.wire.operations import LeaseGrantRequest, LeaseKeepAliveRequest, Operation
-from dwcp.wire.reports import LeaseVote
+from dwcp_protocol.cluster.peer import Forward, PeerMessage
+from dwcp_protocol.messages.operations import LeaseGrantRequest, LeaseKeepAliveRequest, Operation
+from dwcp_protocol.messages.reports import LeaseVote
 from dwcp_replica.consensus.effects import Submit
 from dwcp_replica.store.lease_voter import POLL_MS
 from dwcp_replica.store.member_operations import member_envelope
-from dwcp_runtime.wire.peer import Forward, PeerMessage
 from dwcp_sim.clients.workload import Workload
 from dwcp_sim.world.host import Host
 from dwcp_sim.world.liar import Liar

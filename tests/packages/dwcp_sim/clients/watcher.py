@@ -8,7 +8,7 @@ from typing import Final
 from dwcp._session.reply_checker import ReplyChecker
 from dwcp._session.sources import Sources
 from dwcp._watches.watch_core import Cancelled, Delivery, WatchCore
-from dwcp.wire.watch import Page, WatchEvent
+from dwcp_protocol.messages.watch import Page, WatchEvent
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_sim.clients.workload import ALL_KEYS_END, KEYS
 from dwcp_sim.world.host import Host

@@ -5,7 +5,7 @@ from __future__ import annotations
 from random import Random
 from typing import Final
 
-from dwcp.wire.operations import (
+from dwcp_protocol.messages.operations import (
     CompactionRequest,
     DeleteRangeRequest,
     Operation,

@@ -14,9 +14,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from dwcp.wire.constants import IN_FLIGHT_MAX, WINDOW_INTERVALS
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.signing import Signer, Verifier, digest
+from dwcp_protocol.cluster.peer import PeerMessage
+from dwcp_protocol.messages.constants import IN_FLIGHT_MAX, WINDOW_INTERVALS
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.signing import Signer, Verifier, digest
 from dwcp_replica.consensus.effects import (
     EVERYONE,
     Applied,
@@ -29,7 +30,6 @@ from dwcp_replica.consensus.effects import (
     Tick,
 )
 from dwcp_replica.consensus.replica import Replica
-from dwcp_runtime.wire.peer import PeerMessage
 from dwcp_sim.checks.ledger import BrokenPromiseError
 from dwcp_sim.checks.promises import Promises
 from dwcp_sim.explore.fingerprint import Fingerprints

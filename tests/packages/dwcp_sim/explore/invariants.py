@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import combinations, product
 
-from dwcp.wire.quorum import quorum
+from dwcp_protocol.messages.quorum import quorum
 from dwcp_replica.consensus.log.chain import LogBranch, Point
 from dwcp_replica.consensus.log.recover_rule import Statement, UnsafeStartError, recover
 from dwcp_replica.consensus.replica import Replica

@@ -7,10 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from dwcp.wire.chain import Certificate, VoteSig
-from dwcp.wire.records import scope_of
-from dwcp_replica.consensus.effects import FromPeer
-from dwcp_runtime.wire.epochs import (
+from dwcp_protocol.cluster.epochs import (
     Panic,
     Panics,
     Seal,
@@ -20,7 +17,7 @@ from dwcp_runtime.wire.epochs import (
     SlotValue,
     SlotVote,
 )
-from dwcp_runtime.wire.peer import (
+from dwcp_protocol.cluster.peer import (
     Append,
     Appended,
     Bodies,
@@ -31,6 +28,9 @@ from dwcp_runtime.wire.peer import (
     ViewChange,
     VoteRequest,
 )
+from dwcp_protocol.messages.chain import Certificate, VoteSig
+from dwcp_protocol.messages.records import scope_of
+from dwcp_replica.consensus.effects import FromPeer
 from dwcp_sim.explore.engines import InputGroup
 from dwcp_sim.explore.scene_builder import SceneBuilder
 from dwcp_sim.explore.search import SearchCluster

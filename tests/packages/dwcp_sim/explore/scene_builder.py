@@ -6,20 +6,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from dwcp.wire.chain import EntryHeader, vote_signing_bytes
-from dwcp.wire.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
-from dwcp.wire.epoch_chain import slot_signing_bytes
-from dwcp.wire.operations import PutRequest
-from dwcp.wire.records import (
-    Protocol,
-    Settings,
-    scope_of,
-)
-from dwcp.wire.signing import Scope, digest
-from dwcp_replica.consensus.effects import Alarm, FromPeer, Submit, Tick
-from dwcp_replica.consensus.epochs import values
-from dwcp_replica.consensus.replica import Replica
-from dwcp_runtime.wire.epochs import (
+from dwcp_protocol.cluster.epochs import (
     Panic,
     Panics,
     Seal,
@@ -29,9 +16,28 @@ from dwcp_runtime.wire.epochs import (
     SlotValue,
     SlotVote,
 )
-from dwcp_runtime.wire.log import Batch, Entry, batch_digest
-from dwcp_runtime.wire.peer import Commit, PeerMessage, Prepare, PrePrepare, Status, ViewChange
-from dwcp_runtime.wire.switch import AdminOrder, AdminSwitch, RequestedSwitch, Switch, SwitchRequest
+from dwcp_protocol.cluster.log import Batch, Entry, batch_digest
+from dwcp_protocol.cluster.peer import Commit, PeerMessage, Prepare, PrePrepare, Status, ViewChange
+from dwcp_protocol.cluster.switch import (
+    AdminOrder,
+    AdminSwitch,
+    RequestedSwitch,
+    Switch,
+    SwitchRequest,
+)
+from dwcp_protocol.messages.chain import EntryHeader, vote_signing_bytes
+from dwcp_protocol.messages.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
+from dwcp_protocol.messages.epoch_chain import slot_signing_bytes
+from dwcp_protocol.messages.operations import PutRequest
+from dwcp_protocol.messages.records import (
+    Protocol,
+    Settings,
+    scope_of,
+)
+from dwcp_protocol.messages.signing import Scope, digest
+from dwcp_replica.consensus.effects import Alarm, FromPeer, Submit, Tick
+from dwcp_replica.consensus.epochs import values
+from dwcp_replica.consensus.replica import Replica
 from dwcp_sim.clients.admin import NEVER_MS
 from dwcp_sim.explore.engines import START_MS, Cause, Engines
 from dwcp_sim.explore.search import SearchCluster, bits, deliver_input, with_engine

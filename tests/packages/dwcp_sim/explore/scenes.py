@@ -14,11 +14,11 @@ from typing import Final
 
 import msgspec
 
-from dwcp.wire.chain import Certificate, VoteSig
-from dwcp.wire.records import Protocol
+from dwcp_protocol.cluster.epochs import Seal, SwitchProof
+from dwcp_protocol.cluster.peer import PrePrepare
+from dwcp_protocol.messages.chain import Certificate, VoteSig
+from dwcp_protocol.messages.records import Protocol
 from dwcp_replica.consensus.effects import Alarm, FromPeer
-from dwcp_runtime.wire.epochs import Seal, SwitchProof
-from dwcp_runtime.wire.peer import PrePrepare
 from dwcp_sim.explore import leader_change_scenes
 from dwcp_sim.explore.engines import InputGroup
 from dwcp_sim.explore.leader_change_scenes import BODIES

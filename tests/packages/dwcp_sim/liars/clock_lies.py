@@ -6,10 +6,10 @@ from typing import Final
 
 from msgspec import structs
 
-from dwcp.wire.constants import AHEAD_MS
+from dwcp_protocol.cluster.peer import PeerMessage, Status
+from dwcp_protocol.messages.constants import AHEAD_MS
 from dwcp_replica.consensus.effects import Outbound
 from dwcp_replica.consensus.replica import Replica
-from dwcp_runtime.wire.peer import PeerMessage, Status
 from dwcp_sim.world.liar import Liar
 
 FAST_CLOCK: Final = "fast-clock"

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp.wire.chain import Certificate, EntryHeader, VoteSig
-from dwcp.wire.envelope import Envelope, Reply
-from dwcp.wire.query import QueryReply
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.watch import WatchEvent
-from dwcp_replica.consensus.effects import EVERYONE, Outbound
-from dwcp_replica.consensus.replica import Replica
-from dwcp_runtime.wire.log import Batch, DoubleVote, Entry, Equivocation, batch_digest, decode_batch
-from dwcp_runtime.wire.peer import (
+from dwcp_protocol.cluster.log import (
+    Batch,
+    DoubleVote,
+    Entry,
+    Equivocation,
+    batch_digest,
+    decode_batch,
+)
+from dwcp_protocol.cluster.peer import (
     Bodies,
     CheckpointVote,
     Commit,
@@ -25,6 +25,13 @@ from dwcp_runtime.wire.peer import (
     ViewCertificate,
     ViewChange,
 )
+from dwcp_protocol.messages.chain import Certificate, EntryHeader, VoteSig
+from dwcp_protocol.messages.envelope import Envelope, Reply
+from dwcp_protocol.messages.query import QueryReply
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.watch import WatchEvent
+from dwcp_replica.consensus.effects import EVERYONE, Outbound
+from dwcp_replica.consensus.replica import Replica
 from dwcp_sim.world.liar import Context, Liar
 from dwcp_torture.lies import Equivocator, wrong_reply
 

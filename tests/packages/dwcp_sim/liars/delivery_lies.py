@@ -6,12 +6,8 @@ from typing import Final
 
 import msgspec
 
-from dwcp.wire.chain import EntryHeader
-from dwcp.wire.envelope import Envelope
-from dwcp.wire.sites import SitesOrder
-from dwcp_replica.consensus.effects import Outbound
-from dwcp_runtime.wire.log import Entry, batch_digest
-from dwcp_runtime.wire.peer import (
+from dwcp_protocol.cluster.log import Entry, batch_digest
+from dwcp_protocol.cluster.peer import (
     Append,
     CheckpointVote,
     Commit,
@@ -27,7 +23,11 @@ from dwcp_runtime.wire.peer import (
     ViewChange,
     Vote,
 )
-from dwcp_runtime.wire.switch import AdminOrder, SwitchRequest
+from dwcp_protocol.cluster.switch import AdminOrder, SwitchRequest
+from dwcp_protocol.messages.chain import EntryHeader
+from dwcp_protocol.messages.envelope import Envelope
+from dwcp_protocol.messages.sites import SitesOrder
+from dwcp_replica.consensus.effects import Outbound
 from dwcp_sim.liars.mutation import mutated
 from dwcp_sim.world.liar import Context, Liar
 from dwcp_sim.world.limits import MESSAGE_BYTES_MAX

@@ -15,14 +15,22 @@ from typing import Any, Final
 
 import msgspec
 
-from dwcp.wire.chain import EntryHeader
-from dwcp.wire.documents.operations import Operation, SyncMessage
-from dwcp.wire.envelope import Envelope
-from dwcp.wire.records import EpochRecord
+from dwcp_protocol.cluster.links import Ping
+from dwcp_protocol.cluster.log import Entry
+from dwcp_protocol.cluster.peer import (
+    Append,
+    Bodies,
+    Commit,
+    FetchBodies,
+    Forward,
+    Prepare,
+    PrePrepare,
+)
+from dwcp_protocol.messages.chain import EntryHeader
+from dwcp_protocol.messages.documents.operations import Operation, SyncMessage
+from dwcp_protocol.messages.envelope import Envelope
+from dwcp_protocol.messages.records import EpochRecord
 from dwcp_replica.consensus.effects import EVERYONE, Outbound
-from dwcp_runtime.wire.links import Ping
-from dwcp_runtime.wire.log import Entry
-from dwcp_runtime.wire.peer import Append, Bodies, Commit, FetchBodies, Forward, Prepare, PrePrepare
 from dwcp_torture.lies import HookMaker, honest_reply, main
 
 LARGE_BYTES: Final = 8 * 1024 * 1024

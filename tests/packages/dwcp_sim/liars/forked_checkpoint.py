@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp.wire.chain import Certificate
+from dwcp_protocol.cluster.log import Entry, decode_batch
+from dwcp_protocol.cluster.peer import Append, Commit, Fetch, PeerMessage, Prepare, Status
+from dwcp_protocol.cluster.state import StableCheckpoint
+from dwcp_protocol.messages.chain import Certificate
 from dwcp_replica.consensus.effects import Outbound
 from dwcp_replica.consensus.replica import Replica
-from dwcp_runtime.wire.log import Entry, decode_batch
-from dwcp_runtime.wire.peer import Append, Commit, Fetch, PeerMessage, Prepare, Status
-from dwcp_runtime.wire.state import StableCheckpoint
 from dwcp_sim.world.liar import Context, Liar
 
 

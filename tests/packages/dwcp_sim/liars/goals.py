@@ -11,14 +11,7 @@ from typing import Final
 
 import msgspec
 
-from dwcp.wire.documents.frontiers import Frontier, FrontierVote
-from dwcp.wire.envelope import Envelope
-from dwcp_replica.consensus.effects import FromPeer, Outbound, Submit, ViewChangeReason
-from dwcp_replica.consensus.raft import election
-from dwcp_replica.consensus.raft.state import RaftCore
-from dwcp_replica.consensus.replica import Replica
-from dwcp_replica.store.member_operations import member_envelope
-from dwcp_runtime.wire.peer import (
+from dwcp_protocol.cluster.peer import (
     Append,
     Commit,
     Forward,
@@ -27,6 +20,13 @@ from dwcp_runtime.wire.peer import (
     Status,
     Transfer,
 )
+from dwcp_protocol.messages.documents.frontiers import Frontier, FrontierVote
+from dwcp_protocol.messages.envelope import Envelope
+from dwcp_replica.consensus.effects import FromPeer, Outbound, Submit, ViewChangeReason
+from dwcp_replica.consensus.raft import election
+from dwcp_replica.consensus.raft.state import RaftCore
+from dwcp_replica.consensus.replica import Replica
+from dwcp_replica.store.member_operations import member_envelope
 from dwcp_sim.world.liar import Context, Liar
 
 

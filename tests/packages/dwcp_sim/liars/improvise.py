@@ -14,10 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
-from dwcp.wire.chain import EntryHeader
-from dwcp.wire.records import EpochRecord
-from dwcp_replica.consensus.effects import EVERYONE, Outbound
-from dwcp_runtime.wire.epochs import (
+from dwcp_protocol.cluster.epochs import (
     EpochBound,
     FetchEpoch,
     FetchHistory,
@@ -25,8 +22,8 @@ from dwcp_runtime.wire.epochs import (
     History,
     SlotValue,
 )
-from dwcp_runtime.wire.log import Entry
-from dwcp_runtime.wire.peer import (
+from dwcp_protocol.cluster.log import Entry
+from dwcp_protocol.cluster.peer import (
     Append,
     Bodies,
     Commit,
@@ -40,7 +37,10 @@ from dwcp_runtime.wire.peer import (
     Prepare,
     PrePrepare,
 )
-from dwcp_runtime.wire.state import FetchCheckpoint, FetchState, StableCheckpoint, StateChunk
+from dwcp_protocol.cluster.state import FetchCheckpoint, FetchState, StableCheckpoint, StateChunk
+from dwcp_protocol.messages.chain import EntryHeader
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_replica.consensus.effects import EVERYONE, Outbound
 from dwcp_sim.liars.mutation import invented, mutated
 from dwcp_sim.world.liar import Context, Liar
 

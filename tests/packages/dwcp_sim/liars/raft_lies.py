@@ -6,12 +6,8 @@ from itertools import count
 
 import msgspec
 
-from dwcp.wire.chain import Certificate, EntryHeader, VoteSig
-from dwcp.wire.quorum import quorum
-from dwcp.wire.records import EpochRecord
-from dwcp_replica.consensus.effects import EVERYONE, Outbound
-from dwcp_runtime.wire.log import Batch, Entry, decode_batch
-from dwcp_runtime.wire.peer import (
+from dwcp_protocol.cluster.log import Batch, Entry, decode_batch
+from dwcp_protocol.cluster.peer import (
     Append,
     Appended,
     Commit,
@@ -24,6 +20,10 @@ from dwcp_runtime.wire.peer import (
     VoteCertificate,
     VoteRequest,
 )
+from dwcp_protocol.messages.chain import Certificate, EntryHeader, VoteSig
+from dwcp_protocol.messages.quorum import quorum
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_replica.consensus.effects import EVERYONE, Outbound
 from dwcp_sim.world.liar import VOTE_KINDS, Context, Liar
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp.wire.epoch_chain import slot_signing_bytes
+from dwcp_protocol.cluster.epochs import Seal, SlotProposal, SlotVote
+from dwcp_protocol.messages.epoch_chain import slot_signing_bytes
 from dwcp_replica.consensus.effects import EVERYONE, Outbound
-from dwcp_runtime.wire.epochs import Seal, SlotProposal, SlotVote
 from dwcp_sim.world.liar import Context, Liar
 
 

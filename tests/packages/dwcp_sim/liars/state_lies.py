@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp.wire.chain import Certificate, VoteSig
+from dwcp_protocol.cluster.log import Entry
+from dwcp_protocol.cluster.peer import Entries, Fetch, PeerMessage, PrePrepare
+from dwcp_protocol.cluster.state import RangeRecords, StableCheckpoint, StateChunk, StatePage
+from dwcp_protocol.messages.chain import Certificate, VoteSig
 from dwcp_replica.consensus.effects import Outbound
 from dwcp_replica.consensus.replica import Replica
 from dwcp_replica.consensus.state_ranges import listing_of
 from dwcp_replica.consensus.transfer import catchup
-from dwcp_runtime.wire.log import Entry
-from dwcp_runtime.wire.peer import Entries, Fetch, PeerMessage, PrePrepare
-from dwcp_runtime.wire.state import RangeRecords, StableCheckpoint, StateChunk, StatePage
 from dwcp_sim.world.liar import Context, Liar
 
 

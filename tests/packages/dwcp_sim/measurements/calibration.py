@@ -16,7 +16,7 @@ from typing import Final
 
 import msgspec
 
-from dwcp.wire.records import Protocol
+from dwcp_protocol.messages.records import Protocol
 from dwcp_replica.consensus.modes.predict import Costs, Matrix, Prediction, ranking
 from dwcp_replica.diagnostics.sites import PlannedSites, SitesError
 from dwcp_sim.measurements.latency import REGIONS, wide_area

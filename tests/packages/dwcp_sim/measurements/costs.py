@@ -14,17 +14,17 @@ from typing import Final
 
 import msgspec
 
-from dwcp.wire.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
-from dwcp.wire.operations import PutRequest
-from dwcp.wire.records import (
+from dwcp_protocol.cluster.log import Entry, decode_batch
+from dwcp_protocol.cluster.peer import Append, Appended, PeerMessage, Status
+from dwcp_protocol.messages.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
+from dwcp_protocol.messages.operations import PutRequest
+from dwcp_protocol.messages.records import (
     Protocol,
     Settings,
 )
-from dwcp.wire.signing import digest
+from dwcp_protocol.messages.signing import digest
 from dwcp_replica.consensus.effects import EVERYONE, Applied, FromPeer, Input, Ready, Submit, Tick
 from dwcp_replica.consensus.replica import Replica
-from dwcp_runtime.wire.log import Entry, decode_batch
-from dwcp_runtime.wire.peer import Append, Appended, PeerMessage, Status
 from dwcp_sim.world.clock import WALL_START_MS
 from dwcp_sim.world.crypto import HashSigner, HashVerifier, genesis_of
 

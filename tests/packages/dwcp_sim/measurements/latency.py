@@ -13,9 +13,9 @@ from dataclasses import dataclass, replace
 from statistics import median
 from typing import Final
 
-from dwcp.results import Answered
-from dwcp.wire.operations import RangeRequest
-from dwcp.wire.quorum import faults
+from dwcp.kv.results import Answered
+from dwcp_protocol.messages.operations import RangeRequest
+from dwcp_protocol.messages.quorum import faults
 from dwcp_sim.clients.client import Call
 from dwcp_sim.run import Simulation
 from dwcp_sim.scenario import fault_free

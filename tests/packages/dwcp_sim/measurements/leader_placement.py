@@ -12,11 +12,11 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from dwcp.wire.records import EpochRecord, Protocol
-from dwcp.wire.signing import Signer
+from dwcp_protocol.cluster.peer import PrePrepare
+from dwcp_protocol.messages.records import EpochRecord, Protocol
+from dwcp_protocol.messages.signing import Signer
 from dwcp_replica.consensus.effects import HandOver, Outbound
 from dwcp_replica.consensus.modes.placement import HandOverTimer, Rows, better_leader
-from dwcp_runtime.wire.peer import PrePrepare
 from dwcp_sim.measurements.latency import wide_area
 from dwcp_sim.run import Simulation
 from dwcp_sim.scenario import Scenario, fault_free

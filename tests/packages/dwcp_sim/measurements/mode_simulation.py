@@ -13,7 +13,7 @@ from functools import partial
 from random import Random
 from typing import Final
 
-from dwcp.wire.records import ModePolicy, Protocol, protocol_of
+from dwcp_protocol.messages.records import ModePolicy, Protocol, protocol_of
 from dwcp_replica.consensus.effects import Submit
 from dwcp_replica.consensus.modes.decide import Mode
 from dwcp_replica.consensus.modes.reach import Link as Measured

@@ -11,14 +11,14 @@ from collections.abc import Iterator
 
 import msgspec
 
-from dwcp.wire.records import NO_ADMIN, EpochRecord
-from dwcp.wire.signing import ZERO_HASH
-from dwcp.wire.sites import Site, SiteList, Sites, sites_of
+from dwcp_protocol.cluster.log import decode_batch
+from dwcp_protocol.cluster.peer import PeerMessage
+from dwcp_protocol.cluster.switch import SitesSwitch, VersionOffer, VersionSwitch
+from dwcp_protocol.messages.records import NO_ADMIN, EpochRecord
+from dwcp_protocol.messages.signing import ZERO_HASH
+from dwcp_protocol.messages.sites import Site, SiteList, Sites, sites_of
 from dwcp_replica.consensus.effects import EntryRecord, EpochEntered, Event, Halted, Record
 from dwcp_replica.store.store import Outcome
-from dwcp_runtime.wire.log import decode_batch
-from dwcp_runtime.wire.peer import PeerMessage
-from dwcp_runtime.wire.switch import SitesSwitch, VersionOffer, VersionSwitch
 from dwcp_sim.checks.checker import Checker
 from dwcp_sim.scenario import Scenario
 from dwcp_sim.sites.wishes import Wishes

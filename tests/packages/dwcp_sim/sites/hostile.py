@@ -13,21 +13,28 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from dwcp.wire.constants import CLUSTER_VERSION
-from dwcp.wire.records import EpochRecord, Protocol, scope_of
-from dwcp.wire.rights import ClientRights
-from dwcp.wire.signing import ZERO_HASH, Signer
-from dwcp.wire.sites import Approval, Policy, SiteList, SiteMember, SitesOrder, sites_of
-from dwcp_replica.consensus.rules import proposals
-from dwcp_runtime.wire.log import Batch
-from dwcp_runtime.wire.peer import PrePrepare
-from dwcp_runtime.wire.switch import (
+from dwcp_protocol.cluster.log import Batch
+from dwcp_protocol.cluster.peer import PrePrepare
+from dwcp_protocol.cluster.switch import (
     AdminOrder,
     SitesSwitch,
     TimedSwitch,
     VersionOffer,
     VersionSwitch,
 )
+from dwcp_protocol.messages.constants import CLUSTER_VERSION
+from dwcp_protocol.messages.records import EpochRecord, Protocol, scope_of
+from dwcp_protocol.messages.rights import ClientRights
+from dwcp_protocol.messages.signing import ZERO_HASH, Signer
+from dwcp_protocol.messages.sites import (
+    Approval,
+    Policy,
+    SiteList,
+    SiteMember,
+    SitesOrder,
+    sites_of,
+)
+from dwcp_replica.consensus.rules import proposals
 from dwcp_sim.clients.admin import NEVER_MS
 from dwcp_sim.sites.operators import Operators, site_client, site_member
 from dwcp_sim.sites.wishes import Wishes

@@ -9,12 +9,19 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from dwcp.wire.constants import VALID_MS
-from dwcp.wire.quorum import quorum
-from dwcp.wire.records import NO_ADMIN, AdminChange, EpochRecord, Member, ModePolicy, Settings
-from dwcp.wire.rights import ALL_RIGHTS
-from dwcp.wire.signing import ZERO_HASH, Signer
-from dwcp.wire.sites import (
+from dwcp_protocol.messages.constants import VALID_MS
+from dwcp_protocol.messages.quorum import quorum
+from dwcp_protocol.messages.records import (
+    NO_ADMIN,
+    AdminChange,
+    EpochRecord,
+    Member,
+    ModePolicy,
+    Settings,
+)
+from dwcp_protocol.messages.rights import ALL_RIGHTS
+from dwcp_protocol.messages.signing import ZERO_HASH, Signer
+from dwcp_protocol.messages.sites import (
     Approval,
     Policy,
     Prefix,

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from dwcp.wire.constants import CLUSTER_VERSION
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.signing import Signer
-from dwcp.wire.sites import SiteMember, SitesOrder, sites_of
+from dwcp_protocol.messages.constants import CLUSTER_VERSION
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.signing import Signer
+from dwcp_protocol.messages.sites import SiteMember, SitesOrder, sites_of
 from dwcp_sim.checks.violation import Violation
 from dwcp_sim.clients.admin import RETRY_MS
 from dwcp_sim.faults import Fault, Install, SiteChange

@@ -6,8 +6,8 @@ from dataclasses import replace
 from random import Random
 from typing import Final, get_args
 
-from dwcp.wire.constants import CLUSTER_VERSION
-from dwcp.wire.records import Protocol
+from dwcp_protocol.messages.constants import CLUSTER_VERSION
+from dwcp_protocol.messages.records import Protocol
 from dwcp_sim.faults import (
     DamageLog,
     Fault,

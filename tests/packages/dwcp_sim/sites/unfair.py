@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import Final
 
-from dwcp.limits import Owner
-from dwcp.wire.envelope import Envelope
+from dwcp_protocol.cluster.peer import Forward, PeerMessage
+from dwcp_protocol.limits import Owner
+from dwcp_protocol.messages.envelope import Envelope
 from dwcp_replica.consensus.effects import Submit
 from dwcp_replica.consensus.log.shares import shares_of
-from dwcp_runtime.wire.peer import Forward, PeerMessage
 from dwcp_sim.liars.goals import GoalLiar
 from dwcp_sim.world.liar import Context
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from dwcp.wire.sites import SiteList, SitesOrder
+from dwcp_protocol.messages.sites import SiteList, SitesOrder
 
 
 @dataclass(slots=True)

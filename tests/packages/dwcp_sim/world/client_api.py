@@ -8,8 +8,8 @@ from typing import Final, NamedTuple
 import msgspec
 
 from dwcp._session.reply_checker import ReplicaMessage
-from dwcp.wire.committed_reply import Committed
-from dwcp.wire.envelope import (
+from dwcp_protocol.messages.committed_reply import Committed
+from dwcp_protocol.messages.envelope import (
     Envelope,
     EnvelopeBody,
     Rejected,
@@ -17,8 +17,8 @@ from dwcp.wire.envelope import (
     reply_signing_bytes,
     signed_refusal,
 )
-from dwcp.wire.operations import PageRequest, RangeRequest
-from dwcp.wire.query import (
+from dwcp_protocol.messages.operations import PageRequest, RangeRequest
+from dwcp_protocol.messages.query import (
     Query,
     QueryReply,
     Read,
@@ -26,8 +26,15 @@ from dwcp.wire.query import (
     may_be_old,
     query_reply_signing_bytes,
 )
-from dwcp.wire.shared_replies import sign_together
-from dwcp.wire.watch import LAST, Page, Pull, encode_events, hashed_events, page_signing_bytes
+from dwcp_protocol.messages.shared_replies import sign_together
+from dwcp_protocol.messages.watch import (
+    LAST,
+    Page,
+    Pull,
+    encode_events,
+    hashed_events,
+    page_signing_bytes,
+)
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.effects import (
     ReadAnswer,

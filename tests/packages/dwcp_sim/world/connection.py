@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from math import ceil
 
-from dwcp.limits.channel import Assembler, Channel
+from dwcp_protocol.limits.channel import Assembler, Channel
 from dwcp_sim.world.network import Pair, World
 
 HEADER_BYTES = 80

@@ -9,11 +9,18 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Sequence
 
-from dwcp.identity import Ed25519Signer, Ed25519Verifier
-from dwcp.wire.constants import CLUSTER_VERSION
-from dwcp.wire.records import ClientIdentity, EpochRecord, Member, Protocol, Settings, start_hash
-from dwcp.wire.rights import ALL_RIGHTS
-from dwcp.wire.signing import Signer, Verifier, digest
+from dwcp_protocol.messages.constants import CLUSTER_VERSION
+from dwcp_protocol.messages.records import (
+    ClientIdentity,
+    EpochRecord,
+    Member,
+    Protocol,
+    Settings,
+    start_hash,
+)
+from dwcp_protocol.messages.rights import ALL_RIGHTS
+from dwcp_protocol.messages.signing import Signer, Verifier, digest
+from dwcp_runtime.identity import Ed25519Signer, Ed25519Verifier
 
 
 class HashSigner:

@@ -20,10 +20,14 @@ from functools import partial
 from random import Random
 from traceback import walk_tb
 
-from dwcp.wire.constants import CLUSTER_VERSION
-from dwcp.wire.records import EpochRecord, Member, scope_of
-from dwcp.wire.signing import Signer, Verifier
-from dwcp.wire.sites import SitesOrder
+from dwcp_protocol.cluster.log import Entry, decode_batch
+from dwcp_protocol.cluster.state_samples import StateSample, StateSamples
+from dwcp_protocol.cluster.switch import AdminOrder
+from dwcp_protocol.cluster.volume import VOLUME_BYTES_MIN
+from dwcp_protocol.messages.constants import CLUSTER_VERSION
+from dwcp_protocol.messages.records import EpochRecord, Member, scope_of
+from dwcp_protocol.messages.signing import Signer, Verifier
+from dwcp_protocol.messages.sites import SitesOrder
 from dwcp_replica.consensus.effects import (
     Applied,
     CheckpointStable,
@@ -54,10 +58,6 @@ from dwcp_replica.consensus.restore import OwnState
 from dwcp_replica.store import comparison
 from dwcp_replica.store.lease_voter import POLL_MS, LeaseVoter
 from dwcp_replica.store.store import Store
-from dwcp_runtime.wire.log import Entry, decode_batch
-from dwcp_runtime.wire.state_samples import StateSample, StateSamples
-from dwcp_runtime.wire.switch import AdminOrder
-from dwcp_runtime.wire.volume import VOLUME_BYTES_MIN
 from dwcp_sim.world.client_api import ClientApi
 from dwcp_sim.world.clock import HostClock
 from dwcp_sim.world.crypto import member_of

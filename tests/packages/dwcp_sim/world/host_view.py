@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.signing import Scope, Signer
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.signing import Scope, Signer
 from dwcp_replica.consensus.effects import (
     Input,
     Timing,

@@ -13,18 +13,9 @@ from random import Random
 
 import msgspec
 
-from dwcp.wire.chain import EntryHeader, VoteKind, vote_signing_bytes
-from dwcp.wire.envelope import Envelope, Reply
-from dwcp.wire.epoch_chain import slot_signing_bytes
-from dwcp.wire.query import QueryReply
-from dwcp.wire.records import EpochRecord, scope_of
-from dwcp.wire.signing import Signer
-from dwcp.wire.watch import WatchEvent
-from dwcp_replica.consensus.effects import EVERYONE, Input, Outbound
-from dwcp_replica.consensus.replica import Replica
-from dwcp_runtime.wire.epochs import EpochReady, Panic, Seal, SlotChange, SlotProposal, SlotVote
-from dwcp_runtime.wire.log import Batch, DoubleVote, Entry, Equivocation, batch_digest
-from dwcp_runtime.wire.peer import (
+from dwcp_protocol.cluster.epochs import EpochReady, Panic, Seal, SlotChange, SlotProposal, SlotVote
+from dwcp_protocol.cluster.log import Batch, DoubleVote, Entry, Equivocation, batch_digest
+from dwcp_protocol.cluster.peer import (
     CheckpointVote,
     Commit,
     PeerMessage,
@@ -33,7 +24,16 @@ from dwcp_runtime.wire.peer import (
     ViewChange,
     Vote,
 )
-from dwcp_runtime.wire.switch import SwitchRequest, VersionOffer
+from dwcp_protocol.cluster.switch import SwitchRequest, VersionOffer
+from dwcp_protocol.messages.chain import EntryHeader, VoteKind, vote_signing_bytes
+from dwcp_protocol.messages.envelope import Envelope, Reply
+from dwcp_protocol.messages.epoch_chain import slot_signing_bytes
+from dwcp_protocol.messages.query import QueryReply
+from dwcp_protocol.messages.records import EpochRecord, scope_of
+from dwcp_protocol.messages.signing import Signer
+from dwcp_protocol.messages.watch import WatchEvent
+from dwcp_replica.consensus.effects import EVERYONE, Input, Outbound
+from dwcp_replica.consensus.replica import Replica
 from dwcp_sim.world.network import World
 
 VOTE_KINDS: dict[type[Prepare | Commit], VoteKind] = {Prepare: "prepare", Commit: "commit"}

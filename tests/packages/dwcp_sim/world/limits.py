@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from types import ModuleType
 from typing import Final
 
-from dwcp.limits import channel
+from dwcp_protocol.limits import channel
 from dwcp_replica import consensus
 from dwcp_replica.store import digest
 from dwcp_replica.store.kv.limits import KeyLimits

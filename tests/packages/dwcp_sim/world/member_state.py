@@ -9,7 +9,7 @@ from __future__ import annotations
 from random import Random
 from typing import Final
 
-from dwcp.wire.records import EpochRecord
+from dwcp_protocol.messages.records import EpochRecord
 from dwcp_replica.consensus.effects import (
     Record,
 )

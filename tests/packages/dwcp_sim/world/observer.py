@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Protocol, TypeVar
 
-from dwcp.wire.query import Read
+from dwcp_protocol.cluster.peer import PeerMessage
+from dwcp_protocol.messages.query import Read
 from dwcp_replica.consensus.effects import Event, Record
 from dwcp_replica.store.store import Outcome
-from dwcp_runtime.wire.peer import PeerMessage
 
 Host_contra = TypeVar("Host_contra", contravariant=True)
 """The simulated member that reports (world/host.py)."""

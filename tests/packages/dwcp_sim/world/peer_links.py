@@ -13,6 +13,7 @@ from typing import Final
 
 import msgspec
 
+from dwcp_protocol.cluster.peer import PeerMessage, decode_message, encode_message, is_proposal
 from dwcp_replica.consensus.effects import (
     EVERYONE,
     FromPeer,
@@ -20,7 +21,6 @@ from dwcp_replica.consensus.effects import (
     Ready,
 )
 from dwcp_replica.net.throttle import Throttle
-from dwcp_runtime.wire.peer import PeerMessage, decode_message, encode_message, is_proposal
 from dwcp_sim.world.connection import Connection
 from dwcp_sim.world.host_view import HostView
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from dwcp_runtime.files import replace_file
+from dwcp_runtime.files.atomic import replace_file
 from dwcp_torture.wall_clocks.sitecustomize import OTHERS, VARIABLE
 
 

@@ -5,23 +5,23 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from dwcp.wire.chain import VoteSig
-from dwcp.wire.epoch_chain import (
+from dwcp_protocol.cluster.admin_orders import admin_change
+from dwcp_protocol.cluster.rekey import request_fault, request_key
+from dwcp_protocol.cluster.switch import AdminOrder, AdminSwitch
+from dwcp_protocol.messages.chain import VoteSig
+from dwcp_protocol.messages.epoch_chain import (
     CertifiedRecord,
     RecordChain,
     sign_anchor,
     slot_signing_bytes,
     successor,
 )
-from dwcp.wire.records import EpochRecord, Protocol, scope_of
-from dwcp.wire.signing import digest
+from dwcp_protocol.messages.records import EpochRecord, Protocol, scope_of
+from dwcp_protocol.messages.signing import digest
 from dwcp_replica.consensus.effects import Order
 from dwcp_replica.consensus.epochs.directory import ORDERED_MAX
 from dwcp_replica.consensus.log.certificates import Membership
 from dwcp_replica.consensus.rules.triggers import switch_fault
-from dwcp_runtime.wire.admin_orders import admin_change
-from dwcp_runtime.wire.rekey import request_fault, request_key
-from dwcp_runtime.wire.switch import AdminOrder, AdminSwitch
 from dwcp_sim.world.crypto import HashSigner
 from support.consensus.conversation import Conversation
 from support.replica.orders import admin_key_order, lasting_order

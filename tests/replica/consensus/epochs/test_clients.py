@@ -7,15 +7,15 @@ from collections.abc import Mapping
 import msgspec
 import pytest
 
-from dwcp.wire.constants import CLIENTS_BYTES_MAX
-from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.records import ModePolicy, Protocol
-from dwcp.wire.rights import ClientRights
-from dwcp.wire.signing import digest
+from dwcp_protocol.cluster.peer import Forward
+from dwcp_protocol.cluster.switch import AdminOrder, AdminSwitch
+from dwcp_protocol.messages.constants import CLIENTS_BYTES_MAX
+from dwcp_protocol.messages.epoch_chain import RecordChain
+from dwcp_protocol.messages.records import ModePolicy, Protocol
+from dwcp_protocol.messages.rights import ClientRights
+from dwcp_protocol.messages.signing import digest
 from dwcp_replica.consensus.effects import Order, Submit
 from dwcp_replica.consensus.rules.triggers import switch_fault
-from dwcp_runtime.wire.peer import Forward
-from dwcp_runtime.wire.switch import AdminOrder, AdminSwitch
 from dwcp_sim.world.crypto import HashSigner
 from support.client_changes import with_client
 from support.consensus.conversation import Conversation

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp.wire.signing import digest
+from dwcp_protocol.messages.signing import digest
 from dwcp_replica.consensus.epochs.directory import ORDERED_MAX, Directory
 from support.consensus.conversation import Conversation
 

@@ -7,13 +7,13 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
-from dwcp.wire.chain import EntryHeader
-from dwcp.wire.records import Protocol, scope_of
+from dwcp_protocol.cluster.epochs import Panic, Panics, Seal, SlotProposal, SlotVote, SwitchProof
+from dwcp_protocol.cluster.log import Batch, Entry, Fork, batch_digest
+from dwcp_protocol.cluster.peer import PeerMessage, PrePrepare
+from dwcp_protocol.cluster.switch import AdminOrder, AdminSwitch, RequestedSwitch, SwitchRequest
+from dwcp_protocol.messages.chain import EntryHeader
+from dwcp_protocol.messages.records import Protocol, scope_of
 from dwcp_replica.consensus.effects import FromPeer, MessageRefused, Refresh, SealedRecord, Tick
-from dwcp_runtime.wire.epochs import Panic, Panics, Seal, SlotProposal, SlotVote, SwitchProof
-from dwcp_runtime.wire.log import Batch, Entry, Fork, batch_digest
-from dwcp_runtime.wire.peer import PeerMessage, PrePrepare
-from dwcp_runtime.wire.switch import AdminOrder, AdminSwitch, RequestedSwitch, SwitchRequest
 from dwcp_sim.clients.admin import NEVER_MS
 from support.consensus.conversation import WALL_MS, Conversation
 from support.consensus.messages import equivocation, signed_again

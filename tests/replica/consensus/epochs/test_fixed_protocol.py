@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from dwcp.wire.records import EpochRecord, Mode, ModePolicy, Protocol
+from dwcp_protocol.messages.records import EpochRecord, Mode, ModePolicy, Protocol
 from dwcp_replica.consensus.epochs.cooldown import FIRST_MS, NORMAL_MS, Cooldown
 from dwcp_replica.consensus.epochs.protocol_choice import ProtocolChoice, fixed_protocol
 from support.consensus.conversation import Conversation

@@ -6,8 +6,8 @@ from random import Random
 
 import pytest
 
-from dwcp.wire.records import Protocol
-from dwcp.wire.signing import digest
+from dwcp_protocol.messages.records import Protocol
+from dwcp_protocol.messages.signing import digest
 from dwcp_replica.consensus.epochs.keyring import ERASED, ErasedKey, Keys
 from support.consensus.conversation import Conversation
 from support.consensus.messages import equivocation

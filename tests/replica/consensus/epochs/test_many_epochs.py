@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp.wire.epoch_chain import RecordsPage
-from dwcp.wire.records import Protocol
+from dwcp_protocol.messages.epoch_chain import RecordsPage
+from dwcp_protocol.messages.records import Protocol
 from dwcp_replica.consensus.epochs import past_epochs
 from support.consensus.conversation import Conversation, manager_of
 from support.consensus.stateful import Stateful

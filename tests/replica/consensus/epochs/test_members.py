@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp.wire.epoch_chain import RecordsPage
+from dwcp_protocol.cluster.epochs import FetchHistory
+from dwcp_protocol.cluster.peer import Entries, Fetch
+from dwcp_protocol.messages.epoch_chain import RecordsPage
 from dwcp_replica.consensus.effects import FromPeer, Retired, Tick
 from dwcp_replica.consensus.epochs.cooldown import Cooldown
-from dwcp_runtime.wire.epochs import FetchHistory
-from dwcp_runtime.wire.peer import Entries, Fetch
 from support.consensus.conversation import WALL_MS, Conversation
 
 FOUR = [0, 1, 2, 3]

@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
+from dwcp_protocol.cluster.epochs import FetchEpoch, FetchHistory
+from dwcp_protocol.cluster.peer import (
+    Fetch,
+    FetchBodies,
+    FetchElections,
+    Forward,
+    PeerMessage,
+    Status,
+)
 from dwcp_replica.consensus.effects import Submit, Tick
 from dwcp_replica.consensus.replica import Replica
-from dwcp_runtime.wire.epochs import FetchEpoch, FetchHistory
-from dwcp_runtime.wire.peer import Fetch, FetchBodies, FetchElections, Forward, PeerMessage, Status
 from support.consensus.conversation import WALL_MS, Conversation
 
 UNSIGNED = Status | Fetch | FetchBodies | FetchElections | Forward | FetchEpoch | FetchHistory

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp.wire.records import ModePolicy
+from dwcp_protocol.cluster.peer import PeerMessage
+from dwcp_protocol.cluster.switch import SwitchRequest
+from dwcp_protocol.messages.records import ModePolicy
 from dwcp_replica.consensus.effects import Tick
 from dwcp_replica.consensus.epochs.cooldown import FIRST_MS
 from dwcp_replica.consensus.epochs.protocol_choice import Preference
 from dwcp_replica.consensus.replica import Replica
-from dwcp_runtime.wire.peer import PeerMessage
-from dwcp_runtime.wire.switch import SwitchRequest
 from support.consensus.conversation import Conversation
 
 

@@ -5,7 +5,9 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from dwcp.wire.records import Protocol, scope_of
+from dwcp_protocol.cluster.epochs import Seal
+from dwcp_protocol.cluster.switch import SwitchRequest
+from dwcp_protocol.messages.records import Protocol, scope_of
 from dwcp_replica.consensus.effects import (
     EpochSealed,
     FromPeer,
@@ -14,8 +16,6 @@ from dwcp_replica.consensus.effects import (
     PanicReason,
     Submit,
 )
-from dwcp_runtime.wire.epochs import Seal
-from dwcp_runtime.wire.switch import SwitchRequest
 from support.consensus.conversation import Conversation
 from support.consensus.messages import equivocation
 

@@ -7,15 +7,15 @@ from collections.abc import Callable
 import pytest
 from msgspec.structs import replace
 
-from dwcp.wire.constants import CHANGE_EVERY_MS
-from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.records import Protocol, SignedGenesis, check_genesis
-from dwcp.wire.sites import Prefix, SitesOrder, founding_record
+from dwcp_protocol.cluster.site_rules import is_address, order_problem, policy_problem
+from dwcp_protocol.cluster.switch import SitesSwitch
+from dwcp_protocol.messages.constants import CHANGE_EVERY_MS
+from dwcp_protocol.messages.epoch_chain import RecordChain
+from dwcp_protocol.messages.records import Protocol, SignedGenesis, check_genesis
+from dwcp_protocol.messages.sites import Prefix, SitesOrder, founding_record
 from dwcp_replica.consensus.effects import Order, Submit
 from dwcp_replica.consensus.epochs.records import barred_in, changed_by
 from dwcp_replica.consensus.rules.triggers import switch_fault
-from dwcp_runtime.wire.site_rules import is_address, order_problem, policy_problem
-from dwcp_runtime.wire.switch import SitesSwitch
 from support.consensus.sites import HONEST, SITES, SitesConversation
 
 

@@ -6,9 +6,9 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from dwcp_protocol.cluster.epochs import FetchValue, SlotValue, SlotVote
 from dwcp_replica.consensus.epochs import slot
 from dwcp_replica.consensus.state.peers import ANSWER_BURST_BYTES
-from dwcp_runtime.wire.epochs import FetchValue, SlotValue, SlotVote
 from support.consensus.conversation import Conversation
 
 MEMBER = 0

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp.wire.epoch_chain import SlotPhase, slot_signing_bytes
-from dwcp.wire.records import scope_of
+from dwcp_protocol.cluster.epochs import SlotProposal, SlotValue, SlotVote
+from dwcp_protocol.cluster.peer import PeerMessage
+from dwcp_protocol.messages.epoch_chain import SlotPhase, slot_signing_bytes
+from dwcp_protocol.messages.records import scope_of
 from dwcp_replica.consensus.effects import FromPeer
-from dwcp_runtime.wire.epochs import SlotProposal, SlotValue, SlotVote
-from dwcp_runtime.wire.peer import PeerMessage
 from support.consensus.conversation import Conversation
 
 LIAR = 1

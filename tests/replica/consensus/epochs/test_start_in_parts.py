@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp.wire.epoch_chain import CertifiedRecord
+from dwcp_protocol.messages.epoch_chain import CertifiedRecord
 from dwcp_replica.consensus.epochs import succession
 from support.consensus.conversation import Conversation
 

@@ -7,12 +7,12 @@ from collections.abc import Callable, Iterable
 import pytest
 from msgspec.structs import replace
 
-from dwcp.wire.constants import CLUSTER_VERSION
-from dwcp.wire.records import Protocol, scope_of
+from dwcp_protocol.cluster.log import Batch
+from dwcp_protocol.cluster.switch import VersionOffer, VersionSwitch
+from dwcp_protocol.messages.constants import CLUSTER_VERSION
+from dwcp_protocol.messages.records import Protocol, scope_of
 from dwcp_replica.consensus.epochs import version
 from dwcp_replica.consensus.rules.proposals import check_envelopes
-from dwcp_runtime.wire.log import Batch
-from dwcp_runtime.wire.switch import VersionOffer, VersionSwitch
 from support.consensus.conversation import Conversation
 
 OLD = CLUSTER_VERSION

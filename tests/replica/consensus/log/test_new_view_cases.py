@@ -13,9 +13,9 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from dwcp.wire.chain import EntryHeader
-from dwcp.wire.quorum import quorum
-from dwcp.wire.signing import digest
+from dwcp_protocol.messages.chain import EntryHeader
+from dwcp_protocol.messages.quorum import quorum
+from dwcp_protocol.messages.signing import digest
 from dwcp_replica.consensus.log.chain import LogBranch, Point
 from dwcp_replica.consensus.log.recover_rule import Statement, recover
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp.wire.constants import MAX_ENVELOPE_BYTES
-from dwcp.wire.envelope import Envelope
+from dwcp_protocol.messages.constants import MAX_ENVELOPE_BYTES
+from dwcp_protocol.messages.envelope import Envelope
 from dwcp_replica.consensus.log.request_pool import RequestPool
 
 POOL_BYTES_MAX = 512 * 1024 * 1024

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp.wire.chain import EntryHeader
-from dwcp.wire.signing import digest
+from dwcp_protocol.messages.chain import EntryHeader
+from dwcp_protocol.messages.signing import digest
 from dwcp_replica.consensus.log.chain import LogBranch, Point
 from dwcp_replica.consensus.log.recover_rule import Statement, UnsafeStartError, recover
 

@@ -15,9 +15,9 @@ import pytest
 from hypothesis import Phase, find, given, settings
 from hypothesis import strategies as st
 
-from dwcp.wire.chain import EntryHeader
-from dwcp.wire.quorum import quorum
-from dwcp.wire.signing import digest
+from dwcp_protocol.messages.chain import EntryHeader
+from dwcp_protocol.messages.quorum import quorum
+from dwcp_protocol.messages.signing import digest
 from dwcp_replica.consensus.log import recover_rule
 from dwcp_replica.consensus.log.chain import LogBranch, Point
 from dwcp_replica.consensus.log.recover_rule import Statement, recover

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp.wire.constants import MEMBER_REQUEST_BYTES_MAX
-from dwcp.wire.envelope import Envelope
+from dwcp_protocol.messages.constants import MEMBER_REQUEST_BYTES_MAX
+from dwcp_protocol.messages.envelope import Envelope
 from dwcp_replica.consensus.log.request_pool import (
     EXECUTED_REMEMBERED_MAX,
     PENDING_BYTES_MAX,

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from dwcp.wire.records import ModePolicy
+from dwcp_protocol.messages.records import ModePolicy
 from dwcp_replica.consensus.modes.decide import (
     Decision,
     Mode,

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from dwcp.wire.records import Protocol
+from dwcp_protocol.messages.records import Protocol
 from dwcp_replica.consensus.modes.placement import (
     LONGEST_MS,
     HandOverTimer,

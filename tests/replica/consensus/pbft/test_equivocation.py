@@ -5,12 +5,12 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from dwcp.wire.chain import VoteKind, vote_signing_bytes
-from dwcp.wire.records import scope_of
-from dwcp.wire.signing import digest
+from dwcp_protocol.cluster.log import DoubleVote
+from dwcp_protocol.cluster.peer import CheckpointVote, Commit, Prepare, PrePrepare
+from dwcp_protocol.messages.chain import VoteKind, vote_signing_bytes
+from dwcp_protocol.messages.records import scope_of
+from dwcp_protocol.messages.signing import digest
 from dwcp_replica.consensus.effects import FromPeer, MessageRefused
-from dwcp_runtime.wire.log import DoubleVote
-from dwcp_runtime.wire.peer import CheckpointVote, Commit, Prepare, PrePrepare
 from dwcp_torture.lies import Equivocator
 from support.consensus.conversation import Conversation
 

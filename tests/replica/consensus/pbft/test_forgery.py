@@ -7,13 +7,13 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
-from dwcp.wire.chain import EntryHeader, vote_signing_bytes
-from dwcp.wire.envelope import Envelope
-from dwcp.wire.records import scope_of
-from dwcp.wire.signing import digest
+from dwcp_protocol.cluster.log import Batch, Entry, batch_digest
+from dwcp_protocol.cluster.peer import Commit, Forward, PeerMessage, Prepare, PrePrepare
+from dwcp_protocol.messages.chain import EntryHeader, vote_signing_bytes
+from dwcp_protocol.messages.envelope import Envelope
+from dwcp_protocol.messages.records import scope_of
+from dwcp_protocol.messages.signing import digest
 from dwcp_replica.consensus.effects import FromPeer, MessageRefused
-from dwcp_runtime.wire.log import Batch, Entry, batch_digest
-from dwcp_runtime.wire.peer import Commit, Forward, PeerMessage, Prepare, PrePrepare
 from dwcp_sim.world.crypto import HashSigner
 from support.consensus.conversation import Conversation
 

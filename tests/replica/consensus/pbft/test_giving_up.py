@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from dwcp.wire.records import Protocol, Trust
+from dwcp_protocol.messages.records import Protocol, Trust
 from dwcp_replica.consensus.effects import Tick, ViewChangeReason
 from dwcp_replica.consensus.pbft import view_change
 from dwcp_replica.consensus.rules import peers

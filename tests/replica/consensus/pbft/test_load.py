@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp.wire.records import Protocol
+from dwcp_protocol.messages.records import Protocol
 from dwcp_replica.consensus.effects import Submit
 from support.consensus.conversation import Conversation
 from support.consensus.delayed import DelayedConversation

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from dwcp_runtime.wire.log import Batch
-from dwcp_runtime.wire.peer import PrePrepare
+from dwcp_protocol.cluster.log import Batch
+from dwcp_protocol.cluster.peer import PrePrepare
 from support.consensus.scripted_liar import ScriptedLiar
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from dwcp_runtime.wire.peer import (
+from dwcp_protocol.cluster.peer import (
     Bodies,
     Commit,
     Entries,

@@ -8,14 +8,8 @@ from random import Random
 
 import pytest
 
-from dwcp.wire.constants import IN_FLIGHT_MAX, WINDOW_INTERVALS
-from dwcp.wire.envelope import Envelope
-from dwcp.wire.quorum import faults, quorum
-from dwcp.wire.records import Settings
-from dwcp.wire.signing import digest
-from dwcp_replica.consensus.effects import Submit, ViewChangeReason, ViewChangeStarted
-from dwcp_runtime.wire.log import decode_batch
-from dwcp_runtime.wire.peer import (
+from dwcp_protocol.cluster.log import decode_batch
+from dwcp_protocol.cluster.peer import (
     CheckpointVote,
     Commit,
     Forward,
@@ -24,6 +18,12 @@ from dwcp_runtime.wire.peer import (
     Prepare,
     PrePrepare,
 )
+from dwcp_protocol.messages.constants import IN_FLIGHT_MAX, WINDOW_INTERVALS
+from dwcp_protocol.messages.envelope import Envelope
+from dwcp_protocol.messages.quorum import faults, quorum
+from dwcp_protocol.messages.records import Settings
+from dwcp_protocol.messages.signing import digest
+from dwcp_replica.consensus.effects import Submit, ViewChangeReason, ViewChangeStarted
 from dwcp_sim.bugs.bug_hunt import Setting
 from dwcp_sim.run import Simulation
 from dwcp_sim.world.crypto import HashSigner

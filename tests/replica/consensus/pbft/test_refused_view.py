@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp.wire.chain import EntryHeader, vote_signing_bytes
-from dwcp.wire.records import scope_of
-from dwcp_runtime.wire.log import Batch, Entry, batch_digest
-from dwcp_runtime.wire.peer import (
+from dwcp_protocol.cluster.log import Batch, Entry, batch_digest
+from dwcp_protocol.cluster.peer import (
     CheckpointVote,
     Entries,
     Fetch,
@@ -18,6 +16,8 @@ from dwcp_runtime.wire.peer import (
     ViewCertificate,
     ViewChange,
 )
+from dwcp_protocol.messages.chain import EntryHeader, vote_signing_bytes
+from dwcp_protocol.messages.records import scope_of
 from support.consensus.conversation import Conversation
 from support.consensus.scripted_liar import ScriptedLiar
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp.wire.chain import EntryHeader, vote_signing_bytes
+from dwcp_protocol.cluster.log import Batch
+from dwcp_protocol.cluster.peer import Commit, Entries, NewView, Prepare, PrePrepare, ViewChange
+from dwcp_protocol.messages.chain import EntryHeader, vote_signing_bytes
 from dwcp_replica.consensus.effects import Submit, Tick
-from dwcp_runtime.wire.log import Batch
-from dwcp_runtime.wire.peer import Commit, Entries, NewView, Prepare, PrePrepare, ViewChange
 from support.consensus.conversation import WALL_MS, Conversation
 from support.consensus.scripted_liar import ScriptedLiar
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from dwcp_protocol.cluster.peer import Entries, Fetch, NewView, Status
 from dwcp_replica.consensus.effects import FromPeer, Tick, ViewChangeRecord
 from dwcp_replica.consensus.replica import Replica
-from dwcp_runtime.wire.peer import Entries, Fetch, NewView, Status
 from support.consensus.conversation import WALL_MS
 from support.consensus.scripted_liar import (
     ScriptedLiar,

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp.wire.envelope import Envelope
-from dwcp.wire.records import Protocol
+from dwcp_protocol.cluster.log import Batch
+from dwcp_protocol.cluster.peer import Forward, PrePrepare
+from dwcp_protocol.messages.envelope import Envelope
+from dwcp_protocol.messages.records import Protocol
 from dwcp_replica.consensus.effects import Submit
 from dwcp_replica.consensus.rules import peers, suspicion
-from dwcp_runtime.wire.log import Batch
-from dwcp_runtime.wire.peer import Forward, PrePrepare
 from support.consensus.conversation import Conversation, core_of
 from support.consensus.scripted_liar import ScriptedLiar
 

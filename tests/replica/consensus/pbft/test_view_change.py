@@ -5,9 +5,9 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from dwcp_protocol.cluster.peer import NewView, PrePrepare, ViewChange
 from dwcp_replica.consensus.effects import FromPeer, MessageRefused, Tick, ViewChangeReason
 from dwcp_replica.consensus.pbft import view_change
-from dwcp_runtime.wire.peer import NewView, PrePrepare, ViewChange
 from support.consensus.conversation import WALL_MS, Conversation
 
 

@@ -4,12 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp.wire.chain import EntryHeader
-from dwcp_replica.consensus.effects import Tick
-from dwcp_replica.consensus.log.chain import LogEntry, Point
-from dwcp_replica.consensus.rules.proposals import first_entry
-from dwcp_runtime.wire.log import Batch, Entry, batch_digest
-from dwcp_runtime.wire.peer import (
+from dwcp_protocol.cluster.log import Batch, Entry, batch_digest
+from dwcp_protocol.cluster.peer import (
     Bodies,
     Entries,
     Fetch,
@@ -19,6 +15,10 @@ from dwcp_runtime.wire.peer import (
     Status,
     ViewCertificate,
 )
+from dwcp_protocol.messages.chain import EntryHeader
+from dwcp_replica.consensus.effects import Tick
+from dwcp_replica.consensus.log.chain import LogEntry, Point
+from dwcp_replica.consensus.rules.proposals import first_entry
 from support.consensus.conversation import WALL_MS
 from support.consensus.scripted_liar import (
     ScriptedLiar,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp_runtime.wire.log import Entry
-from dwcp_runtime.wire.peer import Bodies, NewView, PrePrepare
+from dwcp_protocol.cluster.log import Entry
+from dwcp_protocol.cluster.peer import Bodies, NewView, PrePrepare
 from support.consensus.conversation import Conversation
 
 LIAR = 2

@@ -11,8 +11,17 @@ from typing import Any
 import msgspec
 import pytest
 
-from dwcp.wire.chain import Certificate, EntryHeader, VoteSig, vote_signing_bytes
-from dwcp.wire.records import scope_of
+from dwcp_protocol.cluster.log import Batch, Entry, batch_digest
+from dwcp_protocol.cluster.peer import (
+    Append,
+    Appended,
+    Vote,
+    VoteCertificate,
+    VoteRequest,
+    elect_signing_bytes,
+)
+from dwcp_protocol.messages.chain import Certificate, EntryHeader, VoteSig, vote_signing_bytes
+from dwcp_protocol.messages.records import scope_of
 from dwcp_replica.consensus.effects import (
     CertificateRecord,
     ElectionRecord,
@@ -30,15 +39,6 @@ from dwcp_replica.consensus.raft import election, role
 from dwcp_replica.consensus.replica import Replica
 from dwcp_replica.consensus.rules import tally
 from dwcp_replica.consensus.state.phase import EpochPhase, Phase
-from dwcp_runtime.wire.log import Batch, Entry, batch_digest
-from dwcp_runtime.wire.peer import (
-    Append,
-    Appended,
-    Vote,
-    VoteCertificate,
-    VoteRequest,
-    elect_signing_bytes,
-)
 from support.consensus.conversation import WALL_MS, Conversation, core_of
 
 Case = dict[str, Any]

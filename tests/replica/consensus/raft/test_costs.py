@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp.wire.quorum import quorum
-from dwcp_runtime.wire.peer import Commit, PeerMessage
+from dwcp_protocol.cluster.peer import Commit, PeerMessage
+from dwcp_protocol.messages.quorum import quorum
 from dwcp_sim.measurements.costs import SIZES, LockstepCluster
 from support.consensus.conversation import Conversation
 

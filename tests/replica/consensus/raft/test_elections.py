@@ -5,8 +5,10 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from dwcp.wire.chain import EntryHeader, vote_signing_bytes
-from dwcp.wire.records import scope_of
+from dwcp_protocol.cluster.log import DoubleVote
+from dwcp_protocol.cluster.peer import PreVote, Transfer, Vote, VoteRequest
+from dwcp_protocol.messages.chain import EntryHeader, vote_signing_bytes
+from dwcp_protocol.messages.records import scope_of
 from dwcp_replica.consensus.effects import (
     FromPeer,
     MessageRefused,
@@ -17,8 +19,6 @@ from dwcp_replica.consensus.effects import (
 )
 from dwcp_replica.consensus.raft import election, role
 from dwcp_replica.consensus.replica import Replica
-from dwcp_runtime.wire.log import DoubleVote
-from dwcp_runtime.wire.peer import PreVote, Transfer, Vote, VoteRequest
 from support.consensus.conversation import WALL_MS, Conversation, core_of
 
 

@@ -7,17 +7,9 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
-from dwcp.wire.chain import Certificate, EntryHeader, VoteSig
-from dwcp.wire.records import scope_of
-from dwcp_replica.consensus.effects import (
-    EpochSealed,
-    EvidenceFound,
-    FromPeer,
-    MessageRefused,
-)
-from dwcp_runtime.wire.epochs import Seal
-from dwcp_runtime.wire.log import Batch, Entry, Equivocation, batch_digest
-from dwcp_runtime.wire.peer import (
+from dwcp_protocol.cluster.epochs import Seal
+from dwcp_protocol.cluster.log import Batch, Entry, Equivocation, batch_digest
+from dwcp_protocol.cluster.peer import (
     Append,
     Appended,
     Commit,
@@ -25,6 +17,14 @@ from dwcp_runtime.wire.peer import (
     Prepare,
     PrePrepare,
     VoteCertificate,
+)
+from dwcp_protocol.messages.chain import Certificate, EntryHeader, VoteSig
+from dwcp_protocol.messages.records import scope_of
+from dwcp_replica.consensus.effects import (
+    EpochSealed,
+    EvidenceFound,
+    FromPeer,
+    MessageRefused,
 )
 from support.consensus.conversation import Conversation
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from dwcp_protocol.cluster.peer import Append, Entries, PeerMessage
 from dwcp_replica.consensus.raft import leader_role
 from dwcp_replica.consensus.transfer import catchup
-from dwcp_runtime.wire.peer import Append, Entries, PeerMessage
 from support.consensus.conversation import Conversation
 
 LATE = 3

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from dwcp_protocol.cluster.peer import Append, CheckpointVote, PeerMessage, Prepare
 from dwcp_replica.consensus.raft import leader_role
 from dwcp_replica.consensus.raft.progress import Progress
-from dwcp_runtime.wire.peer import Append, CheckpointVote, PeerMessage, Prepare
 from support.consensus.conversation import Conversation
 
 

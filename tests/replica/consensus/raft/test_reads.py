@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from dwcp_protocol.cluster.peer import Append, Appended, PeerMessage
 from dwcp_replica.consensus.effects import ReadAnswer, Tick
-from dwcp_runtime.wire.peer import Append, Appended, PeerMessage
 from support.consensus.conversation import WALL_MS, Conversation
 
 Message = tuple[int, int, PeerMessage]

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from dwcp_protocol.cluster.log import Entry
+from dwcp_protocol.cluster.peer import Bodies
 from dwcp_replica.consensus.effects import EntryRecord
 from dwcp_replica.consensus.rules import adoption
-from dwcp_runtime.wire.log import Entry
-from dwcp_runtime.wire.peer import Bodies
 from support.consensus.conversation import Conversation
 
 

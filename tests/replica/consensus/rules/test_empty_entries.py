@@ -7,12 +7,12 @@ from typing import Any
 import msgspec
 import pytest
 
-from dwcp.wire.chain import EntryHeader
-from dwcp.wire.constants import BEHIND_MS
-from dwcp.wire.records import Protocol, scope_of
+from dwcp_protocol.cluster.log import Batch, Entry, batch_digest
+from dwcp_protocol.cluster.peer import PrePrepare
+from dwcp_protocol.messages.chain import EntryHeader
+from dwcp_protocol.messages.constants import BEHIND_MS
+from dwcp_protocol.messages.records import Protocol, scope_of
 from dwcp_replica.consensus.rules.empty_entries import GAP_MS
-from dwcp_runtime.wire.log import Batch, Entry, batch_digest
-from dwcp_runtime.wire.peer import PrePrepare
 from support.consensus.conversation import Conversation, core_of
 
 

@@ -7,11 +7,8 @@ from collections.abc import Iterator
 import msgspec
 import pytest
 
-from dwcp.wire.chain import EntryHeader
-from dwcp.wire.records import Protocol, scope_of
-from dwcp_replica.consensus.effects import FromPeer, TransferDone
-from dwcp_runtime.wire.log import Batch, Entry, batch_digest
-from dwcp_runtime.wire.peer import (
+from dwcp_protocol.cluster.log import Batch, Entry, batch_digest
+from dwcp_protocol.cluster.peer import (
     Append,
     CheckpointVote,
     Commit,
@@ -20,7 +17,10 @@ from dwcp_runtime.wire.peer import (
     Prepare,
     PrePrepare,
 )
-from dwcp_runtime.wire.state import StableCheckpoint
+from dwcp_protocol.cluster.state import StableCheckpoint
+from dwcp_protocol.messages.chain import EntryHeader
+from dwcp_protocol.messages.records import Protocol, scope_of
+from dwcp_replica.consensus.effects import FromPeer, TransferDone
 from support.consensus.stateful import Stateful
 
 VICTIM = 3

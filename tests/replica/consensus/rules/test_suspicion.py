@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from dwcp.wire.records import Trust
+from dwcp_protocol.messages.records import Trust
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.rules import peers, suspicion
 from support.consensus.conversation import Conversation

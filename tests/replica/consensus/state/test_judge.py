@@ -8,9 +8,9 @@ from itertools import count
 import pytest
 from msgspec.structs import replace
 
-from dwcp.wire.envelope import Envelope
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.sites import founding_record, sites_of
+from dwcp_protocol.messages.envelope import Envelope
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.sites import founding_record, sites_of
 from dwcp_replica.consensus.effects import Executed, Timing
 from dwcp_replica.consensus.state.judge import FORGET_MS, Judge
 from support.replica.site_keys import NAMES, clients_of, sites_genesis

@@ -6,13 +6,13 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from dwcp.wire.chain import EntryHeader
-from dwcp.wire.epoch_chain import RecordsPage
-from dwcp.wire.records import scope_of
+from dwcp_protocol.cluster.epochs import FetchHistory, History
+from dwcp_protocol.cluster.peer import Entries
+from dwcp_protocol.messages.chain import EntryHeader
+from dwcp_protocol.messages.epoch_chain import RecordsPage
+from dwcp_protocol.messages.records import scope_of
 from dwcp_replica.consensus.rules import peers
 from dwcp_replica.consensus.transfer import catchup
-from dwcp_runtime.wire.epochs import FetchHistory, History
-from dwcp_runtime.wire.peer import Entries
 from dwcp_sim.world.crypto import HashVerifier
 from support.consensus.conversation import Conversation, manager_of
 from support.consensus.messages import final_run

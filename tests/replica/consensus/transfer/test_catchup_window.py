@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp.wire.records import Protocol
+from dwcp_protocol.cluster.peer import Status
+from dwcp_protocol.messages.records import Protocol
 from dwcp_replica.consensus.effects import FromPeer
-from dwcp_runtime.wire.peer import Status
 from support.consensus.conversation import Conversation
 from support.consensus.messages import final_run
 

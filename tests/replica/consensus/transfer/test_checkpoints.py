@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp.wire.chain import vote_signing_bytes
-from dwcp.wire.records import scope_of
-from dwcp.wire.signing import digest
+from dwcp_protocol.cluster.peer import CheckpointVote
+from dwcp_protocol.messages.chain import vote_signing_bytes
+from dwcp_protocol.messages.records import scope_of
+from dwcp_protocol.messages.signing import digest
 from dwcp_replica.consensus.effects import CheckpointStable, FromPeer, Halted, StateDiverged
-from dwcp_runtime.wire.peer import CheckpointVote
 from support.consensus.conversation import Conversation
 
 

@@ -6,13 +6,13 @@ from collections import deque
 
 import pytest
 
-from dwcp.wire.operations import PutRequest
+from dwcp_protocol.cluster.peer import PeerMessage
+from dwcp_protocol.cluster.state import StateChunk
+from dwcp_protocol.messages.operations import PutRequest
 from dwcp_replica.consensus.effects import TransferDone, TransferStarted
 from dwcp_replica.consensus.rules import collection
 from dwcp_replica.consensus.transfer import state_transfer
 from dwcp_replica.store.checkpoint_store import IDLE_SAVES_MAX, VIEWS_MAX
-from dwcp_runtime.wire.peer import PeerMessage
-from dwcp_runtime.wire.state import StateChunk
 from support.consensus.stateful import Stateful
 
 pytestmark = pytest.mark.thorough

@@ -10,8 +10,17 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from dwcp.wire.chain import VoteSig
-from dwcp.wire.operations import CompactionRequest, DeleteRangeRequest, PutRequest
+from dwcp_protocol.cluster.peer import Entries, PeerMessage
+from dwcp_protocol.cluster.state import (
+    FetchState,
+    RangeRecords,
+    StableCheckpoint,
+    StateChunk,
+    StatePage,
+    WantedRange,
+)
+from dwcp_protocol.messages.chain import VoteSig
+from dwcp_protocol.messages.operations import CompactionRequest, DeleteRangeRequest, PutRequest
 from dwcp_replica.consensus.effects import (
     FromPeer,
     MessageRefused,
@@ -21,15 +30,6 @@ from dwcp_replica.consensus.effects import (
 )
 from dwcp_replica.consensus.state_ranges import listing_of
 from dwcp_replica.consensus.transfer import state_transfer
-from dwcp_runtime.wire.peer import Entries, PeerMessage
-from dwcp_runtime.wire.state import (
-    FetchState,
-    RangeRecords,
-    StableCheckpoint,
-    StateChunk,
-    StatePage,
-    WantedRange,
-)
 from dwcp_sim.world.memory_records import MemoryRecords
 from support.consensus.stateful import Stateful, left_behind
 

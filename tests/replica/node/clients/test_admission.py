@@ -8,8 +8,8 @@ import msgspec
 import pytest
 
 from dwcp import Client
-from dwcp.wire.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
-from dwcp.wire.operations import PutRequest
+from dwcp_protocol.messages.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
+from dwcp_protocol.messages.operations import PutRequest
 from dwcp_replica.api import reply_routes
 from dwcp_replica.consensus.effects import HandOver
 from dwcp_replica.store import store

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from dwcp.wire.forged_answer import build_proof
-from dwcp.wire.operations import RangeRequest
+from dwcp_protocol.messages.forged_answer import build_proof
+from dwcp_protocol.messages.operations import RangeRequest
 from dwcp_replica.consensus.effects import Accuse
 from dwcp_replica.diagnostics.evidence import fetch_proofs
 from support.replica.harness import PATIENT, RawClient, Tasks

@@ -10,9 +10,9 @@ from msgspec.structs import replace
 
 from dwcp import Client
 from dwcp._session import lie_reporter
-from dwcp.wire.accusation import Accusation
-from dwcp.wire.operations import RangeRequest
-from dwcp.wire.query import QueryReply
+from dwcp_protocol.messages.accusation import Accusation
+from dwcp_protocol.messages.operations import RangeRequest
+from dwcp_protocol.messages.query import QueryReply
 from dwcp_replica.node.clients.admission import Admission
 from dwcp_replica.node.clients.disputes import DISPUTE_MS, PROOFS_PER_S, Disputes
 from support.client.asking import Asking

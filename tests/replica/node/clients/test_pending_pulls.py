@@ -8,9 +8,9 @@ from collections import defaultdict
 
 import pytest
 
-from dwcp.wire.constants import MAX_KEY_BYTES
-from dwcp.wire.operations import PutRequest
-from dwcp.wire.watch import LAST, Pull
+from dwcp_protocol.messages.constants import MAX_KEY_BYTES
+from dwcp_protocol.messages.operations import PutRequest
+from dwcp_protocol.messages.watch import LAST, Pull
 from dwcp_replica.limits import NodeLimits
 from dwcp_replica.node.clients.pending_pulls import SLICE_S_MAX, OnAnswer, PendingPulls
 from dwcp_replica.store.store import Store

@@ -9,7 +9,7 @@ import time
 import msgspec
 import pytest
 
-from dwcp.wire.operations import (
+from dwcp_protocol.messages.operations import (
     ADDED_IN,
     ListRequest,
     PageRequest,
@@ -17,7 +17,7 @@ from dwcp.wire.operations import (
     RangeRequest,
     TxnRequest,
 )
-from dwcp.wire.query import Query, QueryBody, Read
+from dwcp_protocol.messages.query import Query, QueryBody, Read
 from dwcp_replica.limits import NodeLimits
 from dwcp_replica.node.clients.read_queue import (
     QUERIES_MAX,

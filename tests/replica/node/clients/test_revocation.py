@@ -9,13 +9,13 @@ import msgspec
 import pytest
 
 from dwcp import Client, errors
-from dwcp.identity import Ed25519Signer
-from dwcp.wire.envelope import Rejected
-from dwcp.wire.operations import RangeRequest
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.rights import ClientRights
+from dwcp_protocol.messages.envelope import Rejected
+from dwcp_protocol.messages.operations import RangeRequest
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.rights import ClientRights
 from dwcp_replica.api.documents import _FrameSource, _PermissionsChangedError
 from dwcp_replica.limits import NodeLimits
+from dwcp_runtime.identity import Ed25519Signer
 from support.replica.harness import Http, Place, RawClient, Tasks
 from support.replica.membership import reach
 from support.replica.orders import clients_order

@@ -13,16 +13,26 @@ import pytest
 from dwcp._session.operation_queue import Limits
 from dwcp._session.reply_checker import ReplyChecker
 from dwcp.client import Client
-from dwcp.driver import driver_of
-from dwcp.identity import Ed25519Verifier
-from dwcp.limits.channel import Assembler
-from dwcp.net.connection import Incoming
-from dwcp.wire.envelope import LARGE_REPLY_BYTES, ClaimSession, Envelope, Rejected, Reply
-from dwcp.wire.hello import ServerHello, client_hello
-from dwcp.wire.operations import RangeRequest
-from dwcp.wire.shared_replies import CLAIMED_REPLIES_MAX, SHARED_REPLIES_MAX, SharedReplies
+from dwcp.connections.connection import Incoming
+from dwcp.driver.driver import driver_of
+from dwcp_protocol.limits.channel import Assembler
+from dwcp_protocol.messages.envelope import (
+    LARGE_REPLY_BYTES,
+    ClaimSession,
+    Envelope,
+    Rejected,
+    Reply,
+)
+from dwcp_protocol.messages.hello import ServerHello, client_hello
+from dwcp_protocol.messages.operations import RangeRequest
+from dwcp_protocol.messages.shared_replies import (
+    CLAIMED_REPLIES_MAX,
+    SHARED_REPLIES_MAX,
+    SharedReplies,
+)
 from dwcp_replica.consensus.effects import Submit
 from dwcp_replica.limits import NodeLimits
+from dwcp_runtime.identity import Ed25519Verifier
 from support.replica.counts import Counts
 from support.replica.harness import PATIENT, RawClient, Tasks
 from support.wait import until

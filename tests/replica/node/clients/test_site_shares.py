@@ -9,13 +9,14 @@ from itertools import cycle, islice
 import msgspec
 import pytest
 
-from dwcp.wire.envelope import Envelope, EnvelopeBody
-from dwcp.wire.epoch_chain import CertifiedRecord, first_page
-from dwcp.wire.operations import PutRequest
-from dwcp.wire.query import Query
-from dwcp.wire.records import ClientIdentity
-from dwcp.wire.rights import ALL_RIGHTS
-from dwcp.wire.watch import LAST, Pull
+from dwcp_protocol.cluster.peer import Forward
+from dwcp_protocol.messages.envelope import Envelope, EnvelopeBody
+from dwcp_protocol.messages.epoch_chain import CertifiedRecord, first_page
+from dwcp_protocol.messages.operations import PutRequest
+from dwcp_protocol.messages.query import Query
+from dwcp_protocol.messages.records import ClientIdentity
+from dwcp_protocol.messages.rights import ALL_RIGHTS
+from dwcp_protocol.messages.watch import LAST, Pull
 from dwcp_replica.api.connection_limit import ConnectionLimit
 from dwcp_replica.consensus.log.request_pool import PENDING_MAX, RequestPool
 from dwcp_replica.consensus.log.shares import shares_of
@@ -25,7 +26,6 @@ from dwcp_replica.node.clients.read_queue import QUERIES_MAX, ReadQueue
 from dwcp_replica.node.engine.site_time import SiteTime
 from dwcp_replica.store.admission_rules import SPARE_PLACES, AdmissionRules, Verdict
 from dwcp_replica.store.store import Store
-from dwcp_runtime.wire.peer import Forward
 from dwcp_sim.world.memory_records import MemoryRecords
 from support.replica.site_keys import clients_of, sites_genesis
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from dwcp.wire.documents.frontiers import Frontier, FrontierVote, FrontierVoteBatch
-from dwcp.wire.envelope import Envelope, decode_body
+from dwcp_protocol.messages.documents.frontiers import Frontier, FrontierVote, FrontierVoteBatch
+from dwcp_protocol.messages.envelope import Envelope, decode_body
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.documents.compaction import RETENTION_S, STALLED_ROUNDS
 from dwcp_replica.documents.quotas import share_bytes

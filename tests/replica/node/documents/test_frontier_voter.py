@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from dwcp.crdt import Document
-from dwcp.documents.file import DocumentFile
+from dwcp_protocol.crdt import Document
 from dwcp_replica.node.documents.frontier_voter import MARKS_MAX, OperationAges
+from dwcp_runtime.documents.file import DocumentFile
 from support.client.documents import write
 from support.crdt.people import document, rules, signers
 

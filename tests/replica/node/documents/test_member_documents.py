@@ -15,16 +15,17 @@ import msgspec
 import pytest
 
 from dwcp.client import Client
-from dwcp.crdt import Document, Operation, Rules, make_receipt
-from dwcp.crdt.authors import EpochAuthors
-from dwcp.crdt.coverage import Coverage, author_of
-from dwcp.crdt.replication import sync
-from dwcp.crdt.replication.receipts import Voters
-from dwcp.crdt.replication.sync import SyncState, generate
 from dwcp.documents.doc import Doc
-from dwcp.limits import Allowance
-from dwcp.wire.documents.frontiers import Frontier
-from dwcp.wire.documents.gossip import (
+from dwcp_protocol.cluster.gossip import Receipts, decode_frame
+from dwcp_protocol.crdt import Document, Operation, Rules, make_receipt
+from dwcp_protocol.crdt.authors import EpochAuthors
+from dwcp_protocol.crdt.coverage import Coverage, author_of
+from dwcp_protocol.crdt.replication import sync
+from dwcp_protocol.crdt.replication.receipts import Voters
+from dwcp_protocol.crdt.replication.sync import SyncState, generate
+from dwcp_protocol.limits import Allowance
+from dwcp_protocol.messages.documents.frontiers import Frontier
+from dwcp_protocol.messages.documents.gossip import (
     CLAIMS_MAX,
     Claim,
     Denied,
@@ -39,14 +40,13 @@ from dwcp.wire.documents.gossip import (
     decode_replica_gossip,
     encode_gossip,
 )
-from dwcp.wire.documents.operations import Receipt
-from dwcp.wire.rights import ALL_RIGHTS, ClientRights
+from dwcp_protocol.messages.documents.operations import Receipt
+from dwcp_protocol.messages.rights import ALL_RIGHTS, ClientRights
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.documents.gossip import CLIENTS
 from dwcp_replica.limits import NodeLimits
 from dwcp_replica.net import throttle
 from dwcp_replica.node.documents.member_documents import MemberDocuments
-from dwcp_runtime.wire.gossip import Receipts, decode_frame
 from support.client.inside import offline_synchronizer
 from support.client.members import Members, signer
 from support.client_changes import with_client

@@ -9,13 +9,13 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from dwcp.wire.chain import EntryHeader
-from dwcp.wire.envelope import Envelope, EnvelopeBody
-from dwcp.wire.operations import OpenSession, Operation, RangeRequest
-from dwcp.wire.records import Settings
+from dwcp_protocol.cluster.log import Batch, Entry
+from dwcp_protocol.messages.chain import EntryHeader
+from dwcp_protocol.messages.envelope import Envelope, EnvelopeBody
+from dwcp_protocol.messages.operations import OpenSession, Operation, RangeRequest
+from dwcp_protocol.messages.records import Settings
 from dwcp_replica.consensus.effects import Applied
 from dwcp_replica.node.running_replica import RunningReplica
-from dwcp_runtime.wire.log import Batch, Entry
 from support.replica.stalled import stalled_replica
 
 READS = 50

@@ -11,13 +11,13 @@ from typing import Any, Final
 import pytest
 from msgspec.structs import replace
 
-from dwcp.identity import Ed25519Signer
-from dwcp.wire.records import Protocol
+from dwcp_protocol.messages.records import Protocol
 from dwcp_replica.consensus.effects import Tick
 from dwcp_replica.consensus.replica import Replica
 from dwcp_replica.net.dialer import PeerLink
 from dwcp_replica.net.links import LinkMonitor
 from dwcp_replica.store.lease_voter import LeaseVoter
+from dwcp_runtime.identity import Ed25519Signer
 from support.consensus.conversation import core_of
 from support.replica.harness import PATIENT, Tasks
 from support.wait import until

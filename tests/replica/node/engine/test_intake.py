@@ -9,11 +9,11 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from dwcp.wire.chain import Certificate, EntryHeader
+from dwcp_protocol.cluster.log import Entry
+from dwcp_protocol.cluster.peer import Bodies, Entries, Status
+from dwcp_protocol.messages.chain import Certificate, EntryHeader
 from dwcp_replica.consensus.effects import FromPeer, Saved
 from dwcp_replica.node.engine.intake import Inbox
-from dwcp_runtime.wire.log import Entry
-from dwcp_runtime.wire.peer import Bodies, Entries, Status
 from support.replica.stalled import count_accepted, stalled_replica
 
 STATUS = Status(0, 1, active=True, last=0, prepared=0, final=0, stable=0)

@@ -15,11 +15,11 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from dwcp import system
-from dwcp.wire.envelope import Reply
+from dwcp_protocol.messages.envelope import Reply
 from dwcp_replica.durable.faults import DiskFailure
 from dwcp_replica.limits import NodeLimits
 from dwcp_replica.node.event_reporter import StateDivergedError
+from dwcp_runtime import system
 from support.durable.descriptors import is_below
 from support.replica.harness import PATIENT, Place, Tasks
 from support.wait import until

@@ -11,9 +11,10 @@ from contextlib import asynccontextmanager, closing
 import msgspec
 import pytest
 
-from dwcp.identity import Ed25519Verifier
-from dwcp.wire.chain import Certificate, EntryHeader, VoteSig
-from dwcp.wire.envelope import Envelope, envelope_check, envelope_signing_bytes
+from dwcp_protocol.cluster.log import Batch, Entry, batch_digest
+from dwcp_protocol.cluster.peer import Commit, Forward, Prepare, PrePrepare, Status
+from dwcp_protocol.messages.chain import Certificate, EntryHeader, VoteSig
+from dwcp_protocol.messages.envelope import Envelope, envelope_check, envelope_signing_bytes
 from dwcp_replica.consensus.effects import FromPeer, Ready, Tick
 from dwcp_replica.consensus.replica import Replica
 from dwcp_replica.net import throttle
@@ -23,8 +24,7 @@ from dwcp_replica.node.engine.signatures import (
     SignatureFinder,
     SignatureGate,
 )
-from dwcp_runtime.wire.log import Batch, Entry, batch_digest
-from dwcp_runtime.wire.peer import Commit, Forward, Prepare, PrePrepare, Status
+from dwcp_runtime.identity import Ed25519Verifier
 from support.replica.stalled import CLIENT, GENESIS, SIGNERS
 from support.wait import until
 

@@ -17,14 +17,14 @@ from typing import Any
 
 import pytest
 
-from dwcp.wire import operations as wire
-from dwcp.wire.envelope import BusyReply, Reply
-from dwcp.wire.records import Settings
+from dwcp_protocol.cluster.volume import MIB, Shares
+from dwcp_protocol.messages import operations as wire
+from dwcp_protocol.messages.envelope import BusyReply, Reply
+from dwcp_protocol.messages.records import Settings
 from dwcp_replica.durable import space
 from dwcp_replica.durable.state_files import StateDirectory
 from dwcp_replica.limits import NodeLimits
 from dwcp_replica.node.running_replica import RunningReplica
-from dwcp_runtime.wire.volume import MIB, Shares
 from support.replica.harness import Place, RawClient, Tasks
 from support.wait import until
 

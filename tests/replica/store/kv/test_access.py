@@ -7,23 +7,23 @@ from typing import Any, get_args
 import msgspec
 import pytest
 
-from dwcp.wire import audit
-from dwcp.wire import operations as op
-from dwcp.wire.accounts import AccountsGetRequest, AccountsSetRequest
-from dwcp.wire.codes import Code
-from dwcp.wire.documents.frontiers import FrontierGetRequest
-from dwcp.wire.documents.names import (
+from dwcp_protocol.messages import audit
+from dwcp_protocol.messages import operations as op
+from dwcp_protocol.messages.accounts import AccountsGetRequest, AccountsSetRequest
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.documents.frontiers import FrontierGetRequest
+from dwcp_protocol.messages.documents.names import (
     DocumentCreateRequest,
     DocumentDeleteRequest,
     DocumentListRequest,
 )
-from dwcp.wire.documents.operations import Operation as Edit
-from dwcp.wire.documents.strategies import (
+from dwcp_protocol.messages.documents.operations import Operation as Edit
+from dwcp_protocol.messages.documents.strategies import (
     DocumentSettings,
     StrategiesGetRequest,
     StrategiesSetRequest,
 )
-from dwcp.wire.operations import (
+from dwcp_protocol.messages.operations import (
     AlarmRequest,
     ChangesRequest,
     CompactionRequest,
@@ -44,9 +44,9 @@ from dwcp.wire.operations import (
     StatusRequest,
     TxnRequest,
 )
-from dwcp.wire.reasons import Reason
-from dwcp.wire.reports import HandOverRequest
-from dwcp.wire.rights import ALL_RIGHTS, NO_RIGHTS, ClientRights
+from dwcp_protocol.messages.reasons import Reason
+from dwcp_protocol.messages.reports import HandOverRequest
+from dwcp_protocol.messages.rights import ALL_RIGHTS, NO_RIGHTS, ClientRights
 from dwcp_replica.store.failures import PERMISSION_DENIED
 from support.client_changes import read_write, with_client, without_client
 from support.store.driver import BOB, Driver, envelope, results_of

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from dwcp.wire.accounts import AccountsGetRequest, AccountsResponse, AccountsSetRequest
-from dwcp.wire.constants import ACCOUNTS_BYTES_MAX
-from dwcp.wire.operations import (
+from dwcp_protocol.messages.accounts import AccountsGetRequest, AccountsResponse, AccountsSetRequest
+from dwcp_protocol.messages.constants import ACCOUNTS_BYTES_MAX
+from dwcp_protocol.messages.operations import (
     AlarmRequest,
     CompactionRequest,
     DeleteRangeRequest,

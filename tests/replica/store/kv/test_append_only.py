@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from dwcp.wire.operations import (
+from dwcp_protocol.messages.operations import (
     CompactionRequest,
     Compare,
     DeleteRangeRequest,
@@ -16,7 +16,7 @@ from dwcp.wire.operations import (
     RangeRequest,
     TxnRequest,
 )
-from dwcp.wire.records import Settings
+from dwcp_protocol.messages.records import Settings
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.kv.limits import KeyLimits

@@ -8,17 +8,17 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from dwcp.wire import audit
-from dwcp.wire.audit import FORGOTTEN
-from dwcp.wire.constants import HELD_ARCHIVES_MAX
-from dwcp.wire.operations import AlarmRequest, DeleteRangeRequest, PutRequest
-from dwcp.wire.records import Settings
-from dwcp.wire.rights import ALL_RIGHTS, ClientRights
+from dwcp.proofs.trail import rows_in
+from dwcp_protocol.messages import audit
+from dwcp_protocol.messages.audit import FORGOTTEN
+from dwcp_protocol.messages.constants import HELD_ARCHIVES_MAX
+from dwcp_protocol.messages.operations import AlarmRequest, DeleteRangeRequest, PutRequest
+from dwcp_protocol.messages.records import Settings
+from dwcp_protocol.messages.rights import ALL_RIGHTS, ClientRights
 from dwcp_replica.store import trail_logs, trail_pages
 from dwcp_replica.store.failures import PERMISSION_DENIED
 from dwcp_replica.store.kv import archives
 from dwcp_replica.store.kv.archives import OVERTAKEN, TOO_MANY
-from dwcp_runtime.trail import rows_in
 from support.audit import ArchivingLedger
 from support.client.members import signer
 from support.seeds import seeds

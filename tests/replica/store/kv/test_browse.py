@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dwcp.wire.constants import PAGE_BYTES, PREVIEW_BYTES
-from dwcp.wire.operations import (
+from dwcp_protocol.messages.constants import PAGE_BYTES, PREVIEW_BYTES
+from dwcp_protocol.messages.operations import (
     ChangesRequest,
     CompactionRequest,
     DeleteRangeRequest,

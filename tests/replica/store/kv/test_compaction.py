@@ -5,14 +5,19 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from dwcp.wire.constants import (
+from dwcp_protocol.messages.constants import (
     EVENTS_PER_SLICE,
     IDLE_EVENTS_PER_SLICE,
     QUOTA_EXCESS_BYTES,
     RETENTION_MARKS_MAX,
     RETENTION_STEPS,
 )
-from dwcp.wire.operations import CompactionRequest, DeleteRangeRequest, PutRequest, PutResponse
+from dwcp_protocol.messages.operations import (
+    CompactionRequest,
+    DeleteRangeRequest,
+    PutRequest,
+    PutResponse,
+)
 from dwcp_replica.store.kv.limits import KeyLimits
 from dwcp_replica.store.store import Store
 from support.store.small_store import MIB, SmallStore

@@ -7,18 +7,18 @@ from typing import Any
 import msgspec
 import pytest
 
-from dwcp.wire import operations as wire
-from dwcp.wire.constants import ACCEPTED_INTERVALS, REPLACED_PER_LOG_BYTE
-from dwcp.wire.records import Settings
-from dwcp.wire.reports import DiskReport, DiskReported
-from dwcp_replica.store.checkpoint_store import CheckpointStore
-from dwcp_runtime.wire.volume import (
+from dwcp_protocol.cluster.volume import (
     MIB,
     Shares,
     checkpoint_bytes,
     documents_file_bytes,
     largest_quota_bytes,
 )
+from dwcp_protocol.messages import operations as wire
+from dwcp_protocol.messages.constants import ACCEPTED_INTERVALS, REPLACED_PER_LOG_BYTE
+from dwcp_protocol.messages.records import Settings
+from dwcp_protocol.messages.reports import DiskReport, DiskReported
+from dwcp_replica.store.checkpoint_store import CheckpointStore
 from support.store.member_log import MemberLog, unsigned_envelope
 
 HOUR_MS = 3_600_000

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dwcp.wire.constants import BLOCK_EVENT_BYTES_MAX, BLOCK_PLACE_MIN, BLOCK_REVISIONS
-from dwcp.wire.operations import (
+from dwcp_protocol.messages.constants import BLOCK_EVENT_BYTES_MAX, BLOCK_PLACE_MIN, BLOCK_REVISIONS
+from dwcp_protocol.messages.operations import (
     CompactionRequest,
     DeleteRangeRequest,
     HashKVRequest,

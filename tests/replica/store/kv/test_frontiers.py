@@ -5,12 +5,21 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from dwcp.wire.constants import FRONTIER_VOTES_MAX
-from dwcp.wire.documents.frontiers import Frontier, FrontierGetRequest, FrontierVote, FrontierVoted
-from dwcp.wire.documents.names import DocumentCreateRequest, DocumentDeleteRequest, DocumentNames
-from dwcp.wire.operations import EnvelopeFailure, Failure, Result
-from dwcp.wire.quorum import quorum
-from dwcp.wire.rights import ClientRights
+from dwcp_protocol.messages.constants import FRONTIER_VOTES_MAX
+from dwcp_protocol.messages.documents.frontiers import (
+    Frontier,
+    FrontierGetRequest,
+    FrontierVote,
+    FrontierVoted,
+)
+from dwcp_protocol.messages.documents.names import (
+    DocumentCreateRequest,
+    DocumentDeleteRequest,
+    DocumentNames,
+)
+from dwcp_protocol.messages.operations import EnvelopeFailure, Failure, Result
+from dwcp_protocol.messages.quorum import quorum
+from dwcp_protocol.messages.rights import ClientRights
 from support.client_changes import with_client
 from support.store.driver import ALICE, BOB
 from support.store.member_log import MemberLog, unsigned_envelope

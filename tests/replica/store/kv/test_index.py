@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dwcp.wire.operations import DeleteRangeRequest, PutRequest, RangeRequest
+from dwcp_protocol.messages.operations import DeleteRangeRequest, PutRequest, RangeRequest
 from dwcp_replica.store.kv import index
 from dwcp_replica.store.kv.limits import KeyLimits
 from dwcp_replica.store.layout import LIVE, after

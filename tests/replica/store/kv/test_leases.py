@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from dwcp.wire.codes import Code
-from dwcp.wire.constants import CREDITS_PER_RENEWAL, CREDITS_PER_VOTE
-from dwcp.wire.operations import (
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.constants import CREDITS_PER_RENEWAL, CREDITS_PER_VOTE
+from dwcp_protocol.messages.operations import (
     AlarmRequest,
     Failure,
     KeyOperation,
@@ -20,9 +20,9 @@ from dwcp.wire.operations import (
     Result,
     TxnRequest,
 )
-from dwcp.wire.records import ClientIdentity
-from dwcp.wire.reports import LeaseVote, LeaseVoted
-from dwcp.wire.rights import ClientRights
+from dwcp_protocol.messages.records import ClientIdentity
+from dwcp_protocol.messages.reports import LeaseVote, LeaseVoted
+from dwcp_protocol.messages.rights import ClientRights
 from dwcp_replica.store import layout
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.kv.limits import KeyLimits

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from dwcp.wire.constants import MAX_KEY_BYTES
-from dwcp.wire.operations import (
+from dwcp_protocol.messages.constants import MAX_KEY_BYTES
+from dwcp_protocol.messages.operations import (
     DeleteRangeRequest,
     HistoryRequest,
     LeaseGrantRequest,
@@ -20,8 +20,8 @@ from dwcp.wire.operations import (
     PutRequest,
     RangeRequest,
 )
-from dwcp.wire.rights import ClientRights
-from dwcp.wire.watch import LAST, Pull
+from dwcp_protocol.messages.rights import ClientRights
+from dwcp_protocol.messages.watch import LAST, Pull
 from dwcp_replica.consensus.effects import TransferDone
 from dwcp_replica.durable.lmdb_records import LmdbRecords
 from dwcp_replica.store import failures

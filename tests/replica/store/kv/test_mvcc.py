@@ -9,10 +9,10 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from dwcp.scan import decode_kvs
-from dwcp.wire.codes import Code
-from dwcp.wire.constants import MAX_KEY_BYTES
-from dwcp.wire.operations import (
+from dwcp.kv.scan import decode_kvs
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.constants import MAX_KEY_BYTES
+from dwcp_protocol.messages.operations import (
     AlarmRequest,
     AlarmResponse,
     CompactionRequest,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec import structs
 
-from dwcp.wire.operations import ADDED_IN, StatusRequest, StatusResponse
+from dwcp_protocol.messages.operations import ADDED_IN, StatusRequest, StatusResponse
 from dwcp_replica.consensus.log.request_pool import RequestPool
 from dwcp_replica.store.admission_rules import AdmissionRules, Verdict
 from support.store.driver import GENESIS

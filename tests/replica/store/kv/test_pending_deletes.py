@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from dwcp.wire.operations import (
+from dwcp_protocol.messages.operations import (
     ChangesRequest,
     CompactionRequest,
     DeleteRangeRequest,

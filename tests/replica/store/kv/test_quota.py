@@ -10,9 +10,9 @@ from unittest.mock import ANY
 import pytest
 from hypothesis import given
 
-from dwcp.wire.accounts import AccountsResponse, AccountsSetRequest
-from dwcp.wire.constants import QUOTA_EXCESS_BYTES, SESSIONS_BUDGET_BYTES_MIN
-from dwcp.wire.operations import (
+from dwcp_protocol.messages.accounts import AccountsResponse, AccountsSetRequest
+from dwcp_protocol.messages.constants import QUOTA_EXCESS_BYTES, SESSIONS_BUDGET_BYTES_MIN
+from dwcp_protocol.messages.operations import (
     AlarmRequest,
     Command,
     CommandResult,
@@ -28,8 +28,8 @@ from dwcp.wire.operations import (
     StatusRequest,
     TxnRequest,
 )
-from dwcp.wire.reasons import Reason
-from dwcp.wire.reports import LeaseVote
+from dwcp_protocol.messages.reasons import Reason
+from dwcp_protocol.messages.reports import LeaseVote
 from dwcp_replica.store import failures
 from dwcp_replica.store.layout import HISTORY, record_bytes
 from dwcp_replica.store.store import Store

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from dwcp.wire import operations as wire
-from dwcp.wire.reports import LeaseVote
+from dwcp_protocol.messages import operations as wire
+from dwcp_protocol.messages.reports import LeaseVote
 from dwcp_replica.store.failures import NO_SPACE
 from support.store.failing import of_member
 from support.store.small_store import MIB, SmallStore

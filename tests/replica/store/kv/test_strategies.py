@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp.wire.codes import Code
-from dwcp.wire.constants import RULES_BYTES_MAX
-from dwcp.wire.documents.strategies import (
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.constants import RULES_BYTES_MAX
+from dwcp_protocol.messages.documents.strategies import (
     DocumentSettings,
     Ranked,
     StrategiesGetRequest,
@@ -14,7 +14,7 @@ from dwcp.wire.documents.strategies import (
     StrategiesSetRequest,
     StrategyRule,
 )
-from dwcp.wire.operations import Failure
+from dwcp_protocol.messages.operations import Failure
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_sim.world.memory_records import MemoryRecords
 from support.store.key_store import ADMIN, USER, enter_clients

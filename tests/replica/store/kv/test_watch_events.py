@@ -9,8 +9,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dwcp.wire.operations import CompactionRequest, DeleteRangeRequest, PutRequest, TxnRequest
-from dwcp.wire.watch import LAST, Pull, WatchEvent
+from dwcp_protocol.messages.operations import (
+    CompactionRequest,
+    DeleteRangeRequest,
+    PutRequest,
+    TxnRequest,
+)
+from dwcp_protocol.messages.watch import LAST, Pull, WatchEvent
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.kv.limits import KeyLimits
 from dwcp_replica.store.kv.watch_events import CHANGES_MAX, PulledEvents, read_page

@@ -8,15 +8,15 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from dwcp.wire import operations as op
-from dwcp.wire.constants import SITE_WINDOW_MS
-from dwcp.wire.reports import DiskReport
-from dwcp.wire.sites import Prefix
+from dwcp_protocol.cluster.log import Batch
+from dwcp_protocol.messages import operations as op
+from dwcp_protocol.messages.constants import SITE_WINDOW_MS
+from dwcp_protocol.messages.reports import DiskReport
+from dwcp_protocol.messages.sites import Prefix
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.limits import KeyLimits
 from dwcp_replica.store.layout import ATTACHED, LIVE, USAGE, after, record_bytes
 from dwcp_replica.store.limits import StoreLimits
-from dwcp_runtime.wire.log import Batch
 from support.seeds import seeds
 from support.store.driver import results_of
 from support.store.failing import of_member

@@ -6,14 +6,14 @@ from typing import Any
 
 import pytest
 
-from dwcp.wire import operations as op
-from dwcp.wire.accounts import AccountsSetRequest
-from dwcp.wire.documents.frontiers import FrontierGetRequest
-from dwcp.wire.documents.strategies import DocumentSettings, StrategiesSetRequest
-from dwcp.wire.envelope import decode_results
-from dwcp.wire.reports import HandOverRequest
-from dwcp.wire.rights import NO_RIGHTS, ClientRights
-from dwcp.wire.sites import Prefix
+from dwcp_protocol.messages import operations as op
+from dwcp_protocol.messages.accounts import AccountsSetRequest
+from dwcp_protocol.messages.documents.frontiers import FrontierGetRequest
+from dwcp_protocol.messages.documents.strategies import DocumentSettings, StrategiesSetRequest
+from dwcp_protocol.messages.envelope import decode_results
+from dwcp_protocol.messages.reports import HandOverRequest
+from dwcp_protocol.messages.rights import NO_RIGHTS, ClientRights
+from dwcp_protocol.messages.sites import Prefix
 from dwcp_replica.store.failures import PERMISSION_DENIED as DENIED
 from dwcp_replica.store.kv.limits import KeyLimits
 from dwcp_replica.store.limits import StoreLimits

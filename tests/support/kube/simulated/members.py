@@ -16,18 +16,20 @@ import msgspec
 from msgspec.structs import replace
 
 from dwcp.errors import DWCPError
-from dwcp.identity import Ed25519Signer, Ed25519Verifier
-from dwcp.wire.constants import CLUSTER_VERSION
-from dwcp.wire.documents.strategies import DocumentSettings
-from dwcp.wire.epoch_chain import (
+from dwcp_operator.kube.objects.secrets import data_of
+from dwcp_protocol.cluster.epochs import VoteSig
+from dwcp_protocol.cluster.switch import AdminOrder
+from dwcp_protocol.messages.constants import CLUSTER_VERSION
+from dwcp_protocol.messages.documents.strategies import DocumentSettings
+from dwcp_protocol.messages.epoch_chain import (
     CertifiedRecord,
     RecordChain,
     RecordsPage,
     slot_signing_bytes,
     successor,
 )
-from dwcp.wire.quorum import quorum
-from dwcp.wire.records import (
+from dwcp_protocol.messages.quorum import quorum
+from dwcp_protocol.messages.records import (
     Identity,
     Origin,
     SignedGenesis,
@@ -36,10 +38,8 @@ from dwcp.wire.records import (
     is_complete,
     scope_of,
 )
-from dwcp.wire.status import Progress, StatusView
-from dwcp_operator.kube.objects.secrets import data_of
-from dwcp_runtime.wire.epochs import VoteSig
-from dwcp_runtime.wire.switch import AdminOrder
+from dwcp_protocol.messages.status import Progress, StatusView
+from dwcp_runtime.identity import Ed25519Signer, Ed25519Verifier
 from support.kube.apiserver import Object
 from support.kube.simulated.platform import Kubernetes
 

@@ -12,7 +12,6 @@ from typing import Any, cast
 import pytest
 from pydantic import ValidationError
 
-from dwcp.wire.quorum import down_max
 from dwcp_operator.cluster import clients
 from dwcp_operator.cluster.reconciler import Reconciler
 from dwcp_operator.kube.genesis_map import records_in
@@ -20,6 +19,7 @@ from dwcp_operator.kube.process.elector import LeaseLostError
 from dwcp_operator.resource import rules
 from dwcp_operator.resource.cluster import ClusterSpec
 from dwcp_operator.status.failures import JUMP_S
+from dwcp_protocol.messages.quorum import down_max
 from support.kube.apiserver import Object, merged
 from support.kube.genesis_setup import reconciler
 from support.kube.simulated.members import Members

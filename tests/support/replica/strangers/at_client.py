@@ -8,23 +8,23 @@ from dwcp._session.epoch_follower import Confirmations
 from dwcp._session.reply_checker import ReplicaMessage, ReplyChecker, content_of
 from dwcp._session.sources import Sources
 from dwcp._watches.watch_core import WatchCore, WatchOutput
-from dwcp.net.connection import Incoming
-from dwcp.wire.committed_reply import Committed
-from dwcp.wire.decoders import decoder_of
-from dwcp.wire.envelope import (
+from dwcp.connections.connection import Incoming
+from dwcp_protocol.messages.committed_reply import Committed
+from dwcp_protocol.messages.decoders import decoder_of
+from dwcp_protocol.messages.envelope import (
     Reply,
     ReplyHash,
 )
-from dwcp.wire.hello import EpochNotice, GatewayNotice
-from dwcp.wire.operations import (
+from dwcp_protocol.messages.hello import EpochNotice, GatewayNotice
+from dwcp_protocol.messages.operations import (
     KeyValue,
     PutRequest,
     RangeRequest,
     RangeResponse,
 )
-from dwcp.wire.query import QueryReply
-from dwcp.wire.shared_replies import SharedReplies
-from dwcp.wire.watch import LAST, Page, WatchEvent, encode_events
+from dwcp_protocol.messages.query import QueryReply
+from dwcp_protocol.messages.shared_replies import SharedReplies
+from dwcp_protocol.messages.watch import LAST, Page, WatchEvent, encode_events
 from support.client.asking import Asking
 from support.client.crash_trust import Cluster
 from support.client.members import results

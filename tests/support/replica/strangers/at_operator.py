@@ -9,16 +9,22 @@ from urllib.parse import parse_qs, urlsplit
 
 import msgspec
 
-from dwcp.net.member_client import HttpResponse, MemberError, checked_genesis
-from dwcp.wire.decoders import decoder_of
-from dwcp.wire.records import (
+from dwcp_operator.cluster.probe import Probe
+from dwcp_protocol.cluster.rekey import (
+    KeyRequest,
+    NextKey,
+    next_key_fault,
+    request_key,
+    sign_next_key,
+)
+from dwcp_protocol.messages.decoders import decoder_of
+from dwcp_protocol.messages.records import (
     Identity,
     scope_of,
 )
-from dwcp.wire.status import StatusView
-from dwcp_operator.cluster.probe import Probe
+from dwcp_protocol.messages.status import StatusView
 from dwcp_replica.node.orders import key_refusal
-from dwcp_runtime.wire.rekey import KeyRequest, NextKey, next_key_fault, request_key, sign_next_key
+from dwcp_runtime.net.member_client import HttpResponse, MemberError, checked_genesis
 from support.replica.mutations import Target
 from support.replica.strangers.common import MEMBERS, TOKEN, encode, taken_or_not
 

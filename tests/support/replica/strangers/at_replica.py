@@ -12,13 +12,13 @@ from typing import Any
 
 import msgspec
 
-from dwcp.identity import Ed25519Verifier
-from dwcp.net.frame_rules import FrameError
-from dwcp.wire.chain import EntryHeader
-from dwcp.wire.decoders import decoder_of
-from dwcp.wire.envelope import Envelope, EnvelopeBody, Rejected, envelope_signing_bytes
-from dwcp.wire.hello import ClientHello, ServerHello, client_hello
-from dwcp.wire.operations import (
+from dwcp_protocol.cluster.log import Batch, Entry, batch_digest
+from dwcp_protocol.cluster.peer import PrePrepare
+from dwcp_protocol.messages.chain import EntryHeader
+from dwcp_protocol.messages.decoders import decoder_of
+from dwcp_protocol.messages.envelope import Envelope, EnvelopeBody, Rejected, envelope_signing_bytes
+from dwcp_protocol.messages.hello import ClientHello, ServerHello, client_hello
+from dwcp_protocol.messages.operations import (
     CompactionRequest,
     Compare,
     DeleteRangeRequest,
@@ -27,14 +27,14 @@ from dwcp.wire.operations import (
     RangeRequest,
     TxnRequest,
 )
-from dwcp.wire.query import Query, QueryBody, query_signing_bytes
-from dwcp.wire.records import (
+from dwcp_protocol.messages.query import Query, QueryBody, query_signing_bytes
+from dwcp_protocol.messages.records import (
     EpochRecord,
     SignedGenesis,
     genesis_signing_bytes,
     scope_of,
 )
-from dwcp.wire.watch import Pull
+from dwcp_protocol.messages.watch import Pull
 from dwcp_replica.api import connect
 from dwcp_replica.api.envelopes import decode_frame, decode_request
 from dwcp_replica.api.problems import RequestError
@@ -50,8 +50,8 @@ from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.kv.watch_events import read_page
 from dwcp_replica.store.refusals import RefusalReason
 from dwcp_replica.store.store import Store
-from dwcp_runtime.wire.log import Batch, Entry, batch_digest
-from dwcp_runtime.wire.peer import PrePrepare
+from dwcp_runtime.identity import Ed25519Verifier
+from dwcp_runtime.net.frame_rules import FrameError
 from dwcp_sim.world.memory_records import MemoryRecords
 from dwcp_sim.world.process import reraise
 from support.consensus.conversation import WALL_MS, Conversation

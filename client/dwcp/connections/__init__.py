@@ -1,0 +1,1 @@
+"""The WebSockets of a client, which belong to one process and one event loop."""

@@ -1,0 +1,146 @@
+"""Describes a client's access rights in words, for error messages and for the command line.
+
+When a client lacks a right, the members answer only "permission denied", like etcd. This module
+works out which rights the operation needs, and adds advice. If several sites share the cluster,
+their common policy also limits the rights.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from dwcp import errors
+from dwcp_protocol.keys import intervals_used, prefix_end
+from dwcp_protocol.messages.audit import AuditRead, AuditWrite
+from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.operations import (
+    Command,
+    Failure,
+    LeaseGrantRequest,
+    LeaseKeepAliveRequest,
+    LeaseLeasesRequest,
+    LeaseRevokeRequest,
+    LeaseTimeToLiveRequest,
+    Operation,
+    PutRequest,
+    TxnRequest,
+)
+from dwcp_protocol.messages.reasons import Reason
+from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.rights import (
+    ALL_RIGHTS,
+    MACHINE_KEY,
+    ClientRights,
+    exceeds,
+)
+
+DENIED: Final = Failure(Code.PERMISSION_DENIED, Reason.PERMISSION_DENIED)
+HOW_TO_MAKE_ROOM: Final = (
+    "delete keys, or raise the quota. If spec.compaction is set, the history counts too: compact "
+    "it, or keep less history"
+)
+RIGHTS_SHOWN_MAX: Final = 5
+KEY_SHOWN_BYTES_MAX: Final = 200
+
+
+def refusal(
+    failure: Failure, operation: Operation, record: EpochRecord | None = None
+) -> errors.Refused:
+    """Build the error for a refused operation. A permission error lists the required rights."""
+    if failure.reason == Reason.NO_SPACE:
+        return _explained(failure, HOW_TO_MAKE_ROOM)
+    if failure.reason != Reason.PERMISSION_DENIED:
+        return _explained(failure)
+    if isinstance(operation, AuditRead | AuditWrite):
+        # The sites' policy does not limit `audit`. Pass None, so that the advice omits the policy.
+        return denied("`audit`", None)
+    needs = list(dict.fromkeys(_needs(operation)))
+    if not needs and record and record.has_sites:
+        return _explained(failure, "no client may administer a cluster of several sites")
+    if not needs:
+        needs = ["to administer the cluster (`admin`)"]
+    shown = needs[:RIGHTS_SHOWN_MAX]
+    if len(needs) > RIGHTS_SHOWN_MAX:
+        shown.append("more")
+    return denied(" and ".join(shown), record)
+
+
+def denied(right: str, record: EpochRecord | None) -> errors.Refused:
+    """The error for a missing right, such as "to read all keys"."""
+    advice = "Ask an administrator to change its rights in `spec.clients`, or use another client"
+    if record and record.has_sites:
+        advice = "Both `spec.policy.prefixes` and its site's `spec.clients` must allow that"
+    return _explained(DENIED, f"this client needs the right {right}. {advice}")
+
+
+def _explained(failure: Failure, explanation: str = "") -> errors.Refused:
+    return errors.Refused(failure.code, failure.message, explanation, failure.reason)
+
+
+def rights_text(rights: ClientRights) -> str:
+    """Describe rights with a phrase that completes the sentence "This client may ...".
+
+    An example is "read all keys and write the prefix 'web/'".
+    """
+    if not exceeds(ALL_RIGHTS, rights):
+        return "do everything"
+    phrases = ["administer"] if rights.admin else []
+    if rights.audit:
+        phrases.append("audit")
+    if rights.read:
+        phrases.append(f"read {prefixes_text(rights.read)}")
+    if rights.write:
+        phrases.append(f"write {prefixes_text(rights.write)}")
+    return " and ".join(phrases) or "do nothing"
+
+
+def prefixes_text(prefixes: tuple[str, ...]) -> str:
+    """Describe prefixes in words, such as "the prefixes 'jobs/', 'web/'"."""
+    if not prefixes:
+        return "nothing"
+    if "" in prefixes:
+        return "all keys"
+    noun = "prefix" if len(prefixes) == 1 else "prefixes"
+    return f"the {noun} {', '.join(map(repr, prefixes))}"
+
+
+def _quoted(key: bytes) -> str:
+    rest = "..." if len(key) > KEY_SHOWN_BYTES_MAX else ""
+    return repr(key[:KEY_SHOWN_BYTES_MAX].decode(errors="replace")) + rest
+
+
+def keys_text(key: bytes, range_end: bytes, quoted: Callable[[bytes], str] = _quoted) -> str:
+    """Describe an interval of keys in words, such as "the prefix 'web/'"."""
+    first = quoted(key)
+    end = quoted(range_end)
+    if range_end == b"\0":
+        return "all keys" if key <= b"\0" else f"all keys from {first} on"
+    if range_end in (b"", key + b"\0"):
+        return f"the key {first}"
+    return f"the prefix {first}" if range_end == prefix_end(key) else f"{first} to {end}"
+
+
+def _needs(operation: Operation) -> Iterator[str]:
+    for key, range_end, write in intervals_used(operation):
+        yield f"to {'write' if write else 'read'} {keys_text(key, range_end)}"
+    if isinstance(operation, Command):
+        yield f"to write {_quoted(MACHINE_KEY)}, which allows commands"
+    yield from _lease_needs(operation)
+
+
+def _lease_needs(operation: Operation) -> Iterator[str]:
+    match operation:
+        case LeaseGrantRequest():
+            yield "to write at least one key"
+        case LeaseLeasesRequest():
+            yield "to read or write at least one key"
+        case LeaseTimeToLiveRequest(id=lease):
+            yield f"to read the keys of lease {lease}"
+        case (
+            PutRequest(lease=lease) | LeaseKeepAliveRequest(id=lease) | LeaseRevokeRequest(id=lease)
+        ) if lease:
+            yield f"to write the keys of lease {lease}, and all keys the lease's owner may write"
+        case TxnRequest():
+            for part in (*operation.success, *operation.failure):
+                yield from _lease_needs(part)

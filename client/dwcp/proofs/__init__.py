@@ -1,0 +1,1 @@
+"""Shows who changed what: verifies receipts, and reads the audit trail."""

@@ -1,0 +1,284 @@
+"""Combines one or more sources of data into the single backup from which a new cluster starts.
+
+A source can be:
+
+- a backup file
+- a directory or bucket of backups, together with the time to restore
+- the volume of a stopped member
+
+Each source is converted to an ordinary backup, and verified by replay.py. A backup holds a log and
+the clients' shared documents. Document edits are not in the log. The combined backup gets the
+longest log of any source, and the document edits of all sources. So a malicious source cannot
+remove another source's data.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext
+from dataclasses import dataclass, replace
+from datetime import datetime
+from pathlib import Path
+
+from dwcp_maintenance.admin.directory import Warn
+from dwcp_maintenance.backups import documents
+from dwcp_maintenance.backups.catalog import Catalog, Chain, time_text
+from dwcp_maintenance.backups.continuity import break_in_store
+from dwcp_maintenance.backups.errors import BackupError
+from dwcp_maintenance.backups.pool.trial import Output
+from dwcp_maintenance.backups.predecessors import Predecessors
+from dwcp_maintenance.backups.replay import Replay, Verified, keep_newest
+from dwcp_maintenance.backups.volumes import ENTRY_S_MAX, Volumes
+from dwcp_protocol.cluster.backup import framed
+from dwcp_protocol.keys import key_range
+from dwcp_protocol.messages.operations import KeyValue
+from dwcp_protocol.messages.records import Origin
+from dwcp_protocol.trusted_history import TrustedHistory
+from dwcp_replica.node.stopped_member import is_volume
+from dwcp_replica.store.backup.loss import Loss
+from dwcp_runtime.files.atomic import replacing
+from dwcp_runtime.files.large_files import remove_gradually, scratch_directory
+from dwcp_runtime.progress import OnProgress, ignore_progress
+
+
+def unseen_data(backup: Verified, own: Verified) -> Iterator[Loss]:
+    """Describe the data on the volumes that is not in `own`, and may not be in the backup."""
+    for loss in own.losses:
+        is_cut = loss.reason in ("stuck-entry", "damaged-until")
+        is_unread = loss.reason in ("unused-volumes", "other-history-from")
+        if is_unread or (is_cut and loss.value > backup.origin.index):
+            yield loss
+
+
+@dataclass(frozen=True, slots=True)
+class Sources:
+    """Reads and verifies the sources of one cluster.
+
+    - `trusted`: the cluster's known configurations, against which each source is checked
+    - `key`: the encryption key of stored backups
+    - `at`: the point in time to restore
+    - `revision`: the new cluster's first revision. It is given if several sites restore a shared
+      cluster, because all of them must start at the same revision.
+    - `tls`: a directory with the certificates for connecting to readers (pool/reader.py)
+    - `accepts_unproven`: whether the user accepts data that was signed only by former members
+    - `entry_s_max`: the time limit for executing one log entry of a volume
+    """
+
+    trusted: TrustedHistory
+    warn: Warn
+    key: bytes | None = None
+    at: datetime | None = None
+    revision: int | None = None
+    tls: Path | None = None
+    accepts_unproven: bool = False
+    entry_s_max: float = ENTRY_S_MAX
+    on_progress: OnProgress = ignore_progress
+
+    def assemble(self, names: Sequence[str], path: Path) -> Verified:
+        """Write one verified, unencrypted backup. Raises AdminError, BackupError, OSError."""
+        verified = self._read(names[0], path) if len(names) == 1 else self._join(names, path)
+        try:
+            verified.check_consent(self.warn, accepts_unproven=self.accepts_unproven)
+        except BackupError:
+            path.unlink()
+            raise
+        return verified
+
+    def recover(self, volumes: Sequence[str], backups: Sequence[str], path: Path) -> Verified:
+        """Write the backup from which a recovery starts, and describe what it loses.
+
+        The data comes from `backups`, or from `volumes` if there are no backups. A directory or
+        bucket stands for its newest backup. Raises AdminError, BackupError, OSError.
+        """
+        if not backups:
+            verified = self._recover_volumes(volumes, path)
+            verified.check_consent(self.warn, accepts_unproven=self.accepts_unproven)
+            return verified
+        files = tuple(self._newest(name) for name in backups)
+        verified = self.assemble(files, path)
+        losses = list(verified.losses)
+        if volumes:
+            losses += self._left_behind(verified, path, volumes)
+        if self.trusted.genesis not in (None, verified.origin.genesis):
+            text = "all writes since the last recovery or restore are lost"
+            losses.append(Loss("earlier-cluster", 1, text))
+        return replace(verified, losses=tuple(losses), files=files)
+
+    def find_branch(
+        self, longer: Verified, longer_file: Path, shorter: Origin, shorter_file: Path
+    ) -> str | None:
+        """Say why a longer backup does not continue a shorter one. None if nothing shows that.
+
+        If members went back to a snapshot, their log is correctly signed, and soon the longer one.
+        Raises BackupError, OSError.
+        """
+        if longer.origin.genesis != shorter.genesis:
+            return None
+        # Without the machine's commands, a state differs even within one history.
+        skips_commands = longer.origin.commands_skipped_from or shorter.commands_skipped_from
+        if skips_commands or longer.origin.index <= shorter.index:
+            return None
+        # Read both files again, because a finished restore has dropped the history of the keys.
+        machines = self.trusted.machines(longer.importer.epoch_record(0))
+        only_genesis = TrustedHistory(longer.origin.genesis, machines=machines)
+        older = Replay(only_genesis, on_progress=self.on_progress)
+        older.take_file("the shorter backup", shorter_file)
+        newer = Replay(only_genesis, on_progress=self.on_progress)
+        newer.take_file("the longer backup", longer_file)
+        problem = break_in_store(older.importer.flush(), newer.importer.flush())
+        return None if problem is None else f"is from another history ({problem})"
+
+    def _newest(self, name: str) -> str:
+        catalog, chains, is_named = Catalog.find(name, self.key)
+        if is_named or self.at is not None:
+            return name
+        urls = _newest_of_each_series(catalog, chains)
+        if len(urls) > 1:
+            # Don't choose by time. Copying changes the files' times, and the latest series may be
+            # from another cluster, or from a history that went back.
+            raise BackupError(
+                f"{name} has several series of backups, so name one file. The newest of each "
+                f"series are: {shlex.join(urls)}"
+            )
+        return urls[0]
+
+    def _left_behind(self, backup: Verified, file: Path, volumes: Sequence[str]) -> Iterator[Loss]:
+        """Describe the data that the volumes have and the backup lacks."""
+        try:
+            with scratch_directory() as scratch:
+                own_file = scratch / "own"
+                own = self._recover_volumes(volumes, own_file)
+                branch = self.find_branch(backup, file, own.origin, own_file)
+        except BackupError as error:
+            text = f"the backup cannot be compared with the volumes: {error}"
+            yield Loss("unused-volumes", len(volumes), text)
+            return
+        problem = " and ".join(filter(None, (branch, backup.missing_from(own))))
+        if backup.origin.genesis != own.origin.genesis:
+            problem = f"is from an earlier cluster, and lacks all {own.origin.index} entries"
+        if problem:
+            text = f"compared with the volumes, the backup {problem}"
+            yield Loss("volumes-have-more", own.origin.index, text)
+        yield from unseen_data(backup, own)
+
+    def _recover_volumes(self, names: Sequence[str], path: Path) -> Verified:
+        output = Output(path, starts_cluster=True, revision=self.revision)
+        return self._volumes(names).recover(self.trusted, output)
+
+    def _volumes(self, names: Sequence[str]) -> Volumes:
+        return Volumes(
+            names,
+            None,
+            self.entry_s_max,
+            "--until",
+            self.warn,
+            tls=self.tls,
+            on_progress=self.on_progress,
+        )
+
+    def _join(self, names: Sequence[str], path: Path) -> Verified:
+        # Keep the sources' documents in files, because together they may not fit in memory.
+        files: list[tuple[bytes, Path]] = []
+        copies: list[tuple[str, Origin, Path]] = []
+
+        def read_all(draft: Path) -> Iterator[tuple[str, Verified]]:
+            for name in names:
+                verified = self._read(name, draft)
+                files.extend(documents.split(verified.importer.documents, draft.parent))
+                # The joined backup cannot show that a volume was damaged.
+                for loss in verified.losses:
+                    if loss not in verified.importer.losses:
+                        self.warn(f"{name}: {loss.text}")
+                copy = draft.with_name(f"source-{len(copies)}")
+                copy.hardlink_to(draft)  # the next source replaces the draft with a new file
+                copies.append((name, verified.origin, copy))
+                yield name, verified
+
+        with scratch_directory() as scratch, ExitStack() as stack:
+            draft = scratch / "draft"
+            newest = scratch / "newest"
+            best = keep_newest(read_all(draft), draft, newest)
+            assert best is not None, "there are several sources"
+            for name, origin, copy in copies:
+                if branch := self.find_branch(best, newest, origin, copy):
+                    raise BackupError(
+                        f"compared with {name}, the longest backup {branch}: leave out the "
+                        "backups of the history that you do not want"
+                    )
+                remove_gradually(copy)
+            sources = replace(self, trusted=self.trusted.for_cluster(best.importer.epoch_record(0)))
+            replay = stack.enter_context(sources._replay(path))
+            replay.take_file("the newest source", newest)
+            parts = (*documents.joined_parts(files, replay), replay.end)
+            replay.take("the joined documents", map(framed, parts))
+            joined = replay.finish()
+            # Report any edits that could not be merged. For example, a source may have replaced a
+            # document's old edits with a snapshot. We accept a snapshot only if a log entry
+            # confirms it. If the combined log lacks that entry, the old edits may be lost.
+            held = (holding for _, file in files for holding in documents.read_holdings(file))
+            if problem := replay.importer.documents.lacking(held):
+                loss = Loss("unmerged-backup", 1, f"the result {problem}")
+                return replace(joined, losses=(loss, *joined.losses))
+            return joined
+
+    def read_keys(self, name: str, prefixes: Sequence[bytes]) -> Iterator[KeyValue]:
+        """Verify a backup, and yield its keys under these prefixes. Raises BackupError, OSError."""
+        # Keep a reference to `replay`. Its temporary database closes when it is garbage-collected.
+        replay, verified = self._read_stored(name, None)
+        verified.check_consent(self.warn, accepts_unproven=self.accepts_unproven)
+        keys = replay.importer.flush().key_store.keys
+        for prefix in prefixes:
+            yield from keys.current(*key_range(None, b"", prefix))
+
+    @contextmanager
+    def _replay(self, path: Path | None, at_ms: int | None = None) -> Iterator[Replay]:
+        with nullcontext() if path is None else replacing(path) as out:
+            yield Replay(
+                self.trusted,
+                at_ms,
+                out,
+                starts_cluster=True,
+                revision=self.revision,
+                on_progress=self.on_progress,
+            )
+
+    def _read(self, name: str, path: Path) -> Verified:
+        if self.at is None and is_volume(Path(name)):
+            output = Output(path, starts_cluster=True, revision=self.revision)
+            return self._volumes([name]).write(self.trusted, output)
+        _, verified = self._read_stored(name, path)
+        return verified
+
+    def _read_stored(self, name: str, path: Path | None) -> tuple[Replay, Verified]:
+        catalog, chains, is_named = Catalog.find(name, self.key)
+        at = self.at
+        if at is None and not is_named:
+            newest = " or ".join(map(shlex.quote, _newest_of_each_series(catalog, chains)))
+            raise BackupError(f"give a time with --at, or name one backup, such as {newest}")
+        at_ms = None if at is None else round(at.timestamp() * 1_000_000) // 1000
+        messages_by_cause: dict[str, list[str]] = {}
+        predecessors = Predecessors(self.trusted, catalog, self.on_progress)
+        for chain in reversed(chains):
+            sources = replace(self, trusted=predecessors.trusted_for(chain))
+            try:
+                with sources._replay(path, at_ms) as replay:
+                    verified = replay.read(catalog, chain).finish()
+                    return replay, predecessors.confirmed(chain, verified, at_ms)
+            except BackupError as error:
+                if at is None:
+                    raise
+                # Group messages that differ only in the file name. A wrong encryption key, for
+                # example, causes the same error for every backup.
+                cause = str(error).replace(chain.stem, "")
+                messages_by_cause.setdefault(cause, []).append(str(error))
+        assert at is not None, "if no time is given, the loop must return or raise"
+        problems = [f"no backup covers {time_text(at.timestamp())}"]
+        for first, *others in messages_by_cause.values():
+            problems.append(f"{first} (the same for {len(others)} more)" if others else first)
+        raise BackupError("; ".join(problems))
+
+
+def _newest_of_each_series(catalog: Catalog, chains: list[Chain]) -> list[str]:
+    newest = {chain.series: chain.last for chain in chains}
+    return [catalog.storage.url(file.name) for file in newest.values()]

@@ -1,0 +1,45 @@
+"""The operator's note of how far it has seen the log go. Backups and recoveries read it too."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec import Struct
+
+from dwcp_protocol.messages.status import HistoryQuery
+
+HISTORY_FILE: Final = "verified.json"
+
+
+class VerifiedHistory(Struct, frozen=True, kw_only=True, rename="camel"):
+    """The highest position that the operator has verified. Hashes are hexadecimal.
+
+    - `epoch`, `record_hash`: the newest verified epoch record
+    - `index`, `entry_hash`: a log entry that a quorum has executed
+    - `witness_epoch`: the epoch to which that quorum belonged
+    - `went_back`: true if the members' reports have contradicted this position
+    - `lacking`: the members whose reports have shown that they lack this position
+    - `protected`: the members that are kept stopped, because they may have the only good copy
+    """
+
+    epoch: int
+    record_hash: str
+    index: int = 0
+    entry_hash: str | None = None
+    witness_epoch: int = 0
+    went_back: bool = False
+    lacking: tuple[str, ...] = ()
+    protected: tuple[str, ...] = ()
+
+    @property
+    def query(self) -> HistoryQuery:
+        """The query that asks a member for its hashes at this position."""
+        return HistoryQuery(self.epoch, self.index)
+
+    @property
+    def doubt_about_backup(self) -> str:
+        """A warning for a recovery, because the newest backup may be from the wrong history."""
+        return (
+            "if the backup was taken after the history went back, writes before entry "
+            f"{self.index} may be lost too"
+        )

@@ -1,0 +1,110 @@
+"""Gives new signatures to a client's unconfirmed operations on a document.
+
+A signature is valid only for one cluster, and for one incarnation of the document. A client must
+sign again in two cases:
+
+- The client edited the document before it knew the incarnation.
+- The cluster was restored from a backup, which gives it a new identity.
+
+Members reject the old signatures, so they cannot apply both the old and the new copy of an edit.
+
+The meaning of the edits stays the same. But signing again can change an operation's hash and its
+dot. Each operation refers to its predecessors by hash and dot, so these references are updated too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import msgspec
+
+from dwcp_protocol.crdt.coverage import NO_DOT, dot_of, dots_in, stamp_of
+from dwcp_protocol.crdt.document import Document
+from dwcp_protocol.crdt.graph import Graph
+from dwcp_protocol.crdt.restored_edits import RestoredEdits
+from dwcp_protocol.messages.documents.operations import (
+    Operation,
+    OperationBody,
+    decode_operation_body,
+)
+from dwcp_protocol.messages.signing import ZERO_HASH, Signer
+
+
+def resign(
+    document: Document,
+    operations: Iterable[Operation],
+    signer: Signer,
+    epoch: int | None,
+    session: int = -1,
+    *,
+    before_restore: Document | None = None,
+) -> list[Operation]:
+    """Sign the operations again and apply them in order. Returns the ones that were applied.
+
+    `epoch` is the epoch to sign for. If it is None, each operation keeps its own epoch.
+
+    `session` identifies the current run of the program. An operation from this run gets a higher
+    timestamp if it could otherwise be mistaken for a duplicate, as when our clock is behind.
+
+    An operation from an earlier run keeps its timestamp, so that a real duplicate is still ignored.
+    Duplicates arise if two clients start from copies of the same saved edits.
+
+    If the cluster was restored, `before_restore` is the copy in which the operations were made.
+    """
+    restored = None if before_restore is None else RestoredEdits(before_restore, document)
+    renamed: dict[bytes, tuple[bytes, bytes]] = {}  # the new hash and dot, by the old hash
+    applied = []
+    for operation in operations:
+        body = decode_operation_body(operation.body)
+        graph = document.graph
+        names = [*body.heads, *body.names]
+        dots = dots_in(body)
+        dot = dot_of(signer.public_key, body)
+        for at, name in enumerate(names):
+            if name in renamed:
+                names[at], dots[at] = renamed[name]
+            elif name not in graph and not graph.coverage.covers(dots[at]):
+                # This predecessor was lost when the cluster was restored from a backup. Clear the
+                # reference, or the operation would wait for its predecessor forever.
+                names[at] = ZERO_HASH
+                dots[at] = NO_DOT
+        body = msgspec.structs.replace(
+            body,
+            epoch=body.epoch if epoch is None else epoch,
+            stamp=_usable_stamp(graph, dot) if body.session == session else body.stamp,
+            heads=tuple(names[: len(body.heads)]),
+            names=tuple(names[len(body.heads) :]),
+            dots=b"".join(dots),
+        )
+        if restored is not None:
+            body = restored.adapt(operation.hash(), body)
+        known = (graph.numbers[name] for name in (*body.heads, *body.names) if name in graph)
+        lamport = 1 + max((graph.links(number).lamport for number in known), default=0)
+        body = msgspec.structs.replace(body, lamport=lamport)
+        new = document.sign(_counted_for(signer.public_key, body, graph), signer)
+        if document.receive(new).outcome == "applied":
+            renamed[operation.hash()] = new.hash(), dot_of(new.author, body)
+            applied.append(new)
+    return applied
+
+
+def _usable_stamp(graph: Graph, dot: bytes) -> int:
+    """Keep the dot's stamp if possible. A higher one would win against later concurrent writes."""
+    newest = graph.newest_in_session(dot)
+    goes_back = newest is not None and stamp_of(dot) <= stamp_of(graph.dot(newest))
+    if goes_back or graph.coverage.covers(dot) or graph.coverage.is_late(dot):
+        return max(stamp_of(dot), graph.last_stamp(dot) + 1)
+    return stamp_of(dot)
+
+
+def _counted_for(author: bytes, body: OperationBody, graph: Graph) -> OperationBody:
+    """Correct `previous` and `counter`. A new key cannot continue the count of the old one."""
+    if not body.previous:
+        return body
+    number = graph.numbers.get((*body.heads, *body.names)[body.previous - 1])
+    if number is None:
+        return body
+    previous = graph.links(number)
+    if previous.author != author:
+        return msgspec.structs.replace(body, previous=0, counter=1)
+    return msgspec.structs.replace(body, counter=previous.counter + 1)

@@ -1,0 +1,1 @@
+"""Writes files safely, and reads the directory from which a client connects."""

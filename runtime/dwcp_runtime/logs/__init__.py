@@ -1,0 +1,1 @@
+"""The format of the servers' logs, and when they report an outage."""

@@ -1,0 +1,1 @@
+"""What every server needs: its event loop, ports with limits, probes and metrics."""

@@ -1,0 +1,1 @@
+"""Creates, reloads and checks TLS certificates."""

@@ -1,4 +1,0 @@
-"""The messages and formats that only members and their operator use.
-
-The messages that clients need are in `dwcp.wire`. The same encoding rules apply to both packages.
-"""

@@ -1,0 +1,178 @@
+"""The longest proven log is found among all volumes, and another history is never hidden."""
+
+from __future__ import annotations
+
+from itertools import permutations
+
+import pytest
+from msgspec.structs import replace
+
+from dwcp_protocol.messages.operations import PutRequest
+from dwcp_replica.consensus.effects import BranchRecord, CertificateRecord, EpochBegun
+from support.backups.disks import Cluster, Disk, backup_of, log_loss, pooled
+
+pytestmark = pytest.mark.thorough
+
+
+def spans(*disks: Disk) -> list[tuple[int, int]]:
+    """The index of the state and of the last entry, for each start, best first."""
+    with pooled(*disks) as contents:
+        return [(start.index, start.last_index) for start in contents.starts]
+
+
+def test_each_entry_can_come_from_another_volume() -> None:
+    first, second = Cluster("abcd").disks(2)
+    first.lose_entry(5)
+    second.lose_entry(4)
+    assert log_loss(backup_of(first)) == "writes-after=4 damaged-until=6"
+    assert log_loss(backup_of(first, second)) == "writes-after=6"
+
+
+def test_entries_that_a_view_change_has_set_aside_are_used() -> None:
+    cluster = Cluster("abc")
+    disk = cluster.disk()
+    disk.lose_entry(4)
+    disk.log.append(BranchRecord(tuple(cluster.entries)))
+    assert spans(disk) == [(0, 5)]
+
+
+def test_an_entry_without_a_valid_certificate_is_neither_used_nor_lost() -> None:
+    disk = Cluster("ab").disk()
+    certificate = disk.log.pop().certificate
+    disk.log.append(CertificateRecord(replace(certificate, votes=certificate.votes[:2])))
+    assert log_loss(backup_of(disk)) == "writes-after=3"
+
+
+def test_the_next_epoch_proves_the_last_entry() -> None:
+    cluster = Cluster("a")
+    cluster.switch()
+    disk = cluster.disk()
+    assert log_loss(backup_of(disk)) == "writes-after=4"
+    disk.lose_entry(4)
+    assert log_loss(backup_of(disk)) == "writes-after=3 damaged-until=4"
+
+
+def test_entries_after_the_end_of_their_epoch_are_ignored() -> None:
+    cluster = Cluster("a")
+    cluster.switch(has_entry=False)
+    stolen = Cluster("abc").disk("member-1")
+    assert log_loss(backup_of(stolen, cluster.disk())) == "writes-after=3"
+
+
+def test_each_epoch_record_can_come_from_another_volume() -> None:
+    cluster = Cluster("a")
+    cluster.replace_members(1)
+    cluster.replace_members(2)
+    cluster.put("b")
+    disks = cluster.disks(2)
+    for disk, lost in zip(disks, cluster.certified, strict=True):
+        disk.log.remove(EpochBegun(lost))
+    assert spans(disks[0]) == [(0, 3)]
+    assert spans(*disks) == [(0, 6)]
+
+
+def test_the_best_start_reaches_furthest_and_then_has_the_newest_state() -> None:
+    cluster = Cluster("a")
+    lagging = cluster.disk("member-0")
+    cluster.put("bc")
+    cluster.compact()
+    cluster.put("d")
+    older = cluster.disk("member-1")
+    cluster.compact()
+    cluster.put("efg")
+    newer = cluster.disk("member-2")
+    assert spans(lagging, older, newer) == [(6, 9), (5, 9), (0, 3)]
+    assert log_loss(backup_of(lagging, older, newer)) == "writes-after=9"
+
+
+def test_a_state_needs_its_certificate_and_the_body_of_its_entry() -> None:
+    cluster = Cluster("a")
+    cluster.compact()
+    disk = cluster.disk()
+    assert spans(disk) == [(3, 3)]
+    (base,) = disk.log
+    unsigned = replace(base.certificate, votes=())
+    for damage in ({"body": b""}, {"certificate": None}, {"certificate": unsigned}):
+        disk.log = [replace(base, **damage)]
+        assert (3, 3) not in spans(disk)
+
+
+def test_a_changed_state_is_no_start() -> None:
+    cluster = Cluster("a")
+    cluster.compact()
+    disk = cluster.disk()
+    for number in range(10):
+        disk.state[b"forged"] = bytes(number)
+        assert spans(disk) == []
+
+
+def test_an_empty_log_means_an_unused_cluster_only_on_an_intact_volume() -> None:
+    intact = Cluster().disk()
+    stranger = Cluster().disk("stranger")
+    assert log_loss(backup_of(intact, stranger)) == "writes-after=0"
+    assert spans(stranger) == []
+
+
+@pytest.mark.parametrize(("kept", "left_out"), list(permutations("xy")))
+def test_a_second_history_is_named_with_its_first_entry(kept: str, left_out: str) -> None:
+    longer = Cluster(f"a{kept}bc").disk()
+    shorter = Cluster(f"a{left_out}b").disk("member-1")
+    verified = backup_of(longer, shorter)
+    assert log_loss(verified) == "writes-after=6 other-history-from=4"
+    assert "The one on member-1 is left out" in verified.loss
+
+
+def test_an_entry_that_a_later_leader_replaced_is_no_second_history() -> None:
+    deposed = Cluster("a")
+    deposed.write(PutRequest(b"x"))
+    assert log_loss(backup_of(Cluster("abc").disk(), deposed.disk("member-1"))) == "writes-after=5"
+
+
+@pytest.mark.parametrize(
+    ("letters", "loss"),
+    [("ab", ""), ("ax", " other-history-from=4"), ("abx", " other-history-from=5")],
+)
+@pytest.mark.parametrize("is_compacted", [False, True])
+def test_a_second_history_is_found_after_the_log_was_compacted(
+    letters: str, loss: str, *, is_compacted: bool
+) -> None:
+    cluster = Cluster("abc")
+    cluster.compact()
+    cluster.put("d")
+    behind = Cluster(letters)
+    if is_compacted:
+        behind.compact()
+    verified = backup_of(cluster.disk(), behind.disk("member-1"))
+    assert log_loss(verified) == f"writes-after=6{loss}"
+
+
+def test_only_a_log_that_does_not_reach_the_best_one_needs_its_own_replay() -> None:
+    cluster = Cluster("abc")
+    cluster.compact()
+    cluster.put("de")
+    for letters, ends in (("ax", [4]), ("axx", []), ("axxx", [])):
+        with pooled(cluster.disk(), Cluster(letters).disk("member-1")) as contents:
+            assert [header.index for header in contents.unconnected(contents.starts[0])] == ends
+
+
+@pytest.mark.parametrize(("letter", "other_letter"), list(permutations("xy")))
+@pytest.mark.parametrize(("holder_count", "is_disputed"), [(1, True), (2, False)])
+def test_a_state_of_former_members_needs_more_than_f_current_holders(
+    letter: str, other_letter: str, holder_count: int, *, is_disputed: bool
+) -> None:
+    cluster = Cluster(f"a{letter}")
+    cluster.compact()
+    cluster.replace_members(4)
+    holders = [cluster.disk(f"new-{number}") for number in range(holder_count)]
+    rival = Cluster(f"a{other_letter}")
+    rival.compact()
+    with pooled(*holders, rival.disk("new-3")) as contents:
+        assert contents.is_disputed(contents.starts[0]) == is_disputed
+
+
+def test_the_whole_log_is_preferred_to_a_disputed_state() -> None:
+    cluster = Cluster("a")
+    with_log = cluster.disk("new-0")
+    cluster.compact()
+    cluster.replace_members(4)
+    assert spans(with_log, cluster.disk("new-1")) == [(0, 4), (3, 4)]
