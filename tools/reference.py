@@ -194,9 +194,9 @@ def limits() -> Iterator[str]:
 
 
 def _exceptions() -> Iterator[tuple[str, ...]]:
-    for name, kind in vars(errors).items():
-        if isinstance(kind, type) and issubclass(kind, errors.DWCPError):
-            yield f"`{name}`", f"`{kind.__mro__[1].__name__}`", inspect.getdoc(kind) or ""
+    for name in errors.__all__:
+        kind = getattr(errors, name)
+        yield f"`{name}`", f"`{kind.__mro__[1].__name__}`", inspect.getdoc(kind) or ""
 
 
 def _table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:

@@ -81,6 +81,10 @@ def _is_union_of_structs(value: object) -> bool:
     return isinstance(value, UnionType) and all(map(_is_struct, get_args(value)))
 
 
+def _defines_messages(module: ModuleType) -> bool:
+    return module.__name__.startswith(("dwcp_protocol.messages.", "dwcp_protocol.cluster."))
+
+
 def _roots() -> Iterator[tuple[str, Any]]:
     for path in _ELSEWHERE:
         yield path.partition(":")[2], pkgutil.resolve_name(path)
@@ -89,8 +93,8 @@ def _roots() -> Iterator[tuple[str, Any]]:
             if _is_struct(value):
                 is_root = value.__module__ == module.__name__ and name not in _ONLY_IN_MEMORY
             else:
-                is_public_wire = ".wire." in module.__name__ and not name.startswith("_")
-                is_root = is_public_wire and _is_union_of_structs(value)
+                is_public = _defines_messages(module) and not name.startswith("_")
+                is_root = is_public and _is_union_of_structs(value)
             if is_root:
                 yield name, value
 
