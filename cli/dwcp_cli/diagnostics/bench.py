@@ -1,6 +1,6 @@
 """`dwcp bench`: measures a cluster's throughput and latency.
 
-This module has the options and prints the results. dwcp_runtime/workload.py generates the load.
+This module has the options and prints the results. workload.py generates the load.
 The client normally batches ("folds") several operations into one envelope.
 """
 

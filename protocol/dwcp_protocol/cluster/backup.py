@@ -40,7 +40,7 @@ the cluster's genesis:
 - Members sign a list of the document versions that they hold. These members are the witnesses.
 
 An attacker with the signing keys of former members could still forge a backup. See
-dwcp/trusted_history.py for the defense.
+trusted_history.py for the defense.
 """
 
 from __future__ import annotations

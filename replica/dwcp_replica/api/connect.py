@@ -13,7 +13,7 @@ A client is connected to several members, but needs a large result from only one
 members *withhold* the result: they keep it in case the client asks for it, and send only its hash.
 
 Each connection has a *channel*, which queues large answers and sends them in parts
-(dwcp/limits/channel.py). The client confirms each part with an empty frame.
+(limits/channel.py). The client confirms each part with an empty frame.
 
 Resource limits are counted per owner.
 

@@ -310,7 +310,7 @@ class MemberDocuments:
         if self._me is None or operation in self.writer.pending or operation not in graph:
             return None
         # Sign no receipt for a *late* operation: one so old that a future compaction may drop it
-        # (dwcp/crdt/coverage.py). If we have missed more than one compaction, we cannot tell which
+        # (crdt/coverage.py). If we have missed more than one compaction, we cannot tell which
         # operations are late. We then sign no receipts for this document.
         is_behind = graph.compactions + 1 < self._agreed_numbers.get(document, 0)
         if is_behind or graph.is_late(graph.numbers[operation]):

@@ -197,7 +197,7 @@ class FrontierTable:
         # trust the image and delete the old edits (documents.md, Deleting old edits).
         size = len(epoch_record.members)
         # If `forgets` is set, an old edit that is missing from the image can be lost forever (see
-        # dwcp/crdt/coverage.py). Any member might hold the only copy of that edit, so all members
+        # crdt/coverage.py). Any member might hold the only copy of that edit, so all members
         # must approve the image.
         needed = size if new.forgets else quorum(size, epoch_record.trust)
         if is_next and supporters >= needed:

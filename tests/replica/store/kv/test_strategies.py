@@ -46,8 +46,8 @@ def test_rules_stay_until_they_are_replaced_and_create_no_revision() -> None:
 @pytest.mark.parametrize(
     ("rules", "message"),
     [
-        ((StrategyRule("a", "Name", (), "Custom"),), "either a resolver"),
-        ((StrategyRule("a", "Name", (), "Custom", "one", "values[0]"),), "either a resolver"),
+        ((StrategyRule("a", "Name", (), "Custom"),), "needs a resolver"),
+        ((StrategyRule("a", "Name", (), "Custom", "one", "values[0]"),), "needs a resolver"),
         ((StrategyRule("a", "Name", (), "Manual", "one"),), "use Custom"),
         ((StrategyRule("a", "Name", (), "Priority"),), "needs priorities"),
         ((StrategyRule("a", "Name", (), "Manual", "", "", (Ranked("ann", 1),)),), "use Priority"),
