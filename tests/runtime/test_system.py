@@ -32,7 +32,7 @@ from dwcp_runtime.documents.errors import DocumentFileBusy
 KEY = Ed25519Signer.generate()
 TRY_LOCK = """
 import sys
-from dwcp import system
+from dwcp_runtime import system
 
 with open(sys.argv[1], "rb+") as file:
     try:

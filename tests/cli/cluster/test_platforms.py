@@ -26,7 +26,7 @@ with SyncClient.from_directory(sys.argv[1], deadline_ms=60_000) as client:
 """
 FAILING_SYNC = """
 import errno, fcntl, os, sys
-from dwcp import system
+from dwcp_runtime import system
 
 def fail(*_):
     raise OSError(getattr(errno, sys.argv[1]), "planted")
