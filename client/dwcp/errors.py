@@ -57,11 +57,11 @@ __all__ = [
 ]
 
 # Tracebacks and pickled errors name a class by this attribute, so it must be the public module.
-for _shared in (BadCluster, DWCPError, NotExecuted, Refused):
-    _shared.__module__ = __name__
+for _error in (BadCluster, DWCPError, NotExecuted, Refused):
+    _error.__module__ = __name__
 
-    # In every subclass, `args` must match the constructor's arguments. The reason is that `pickle`,
-    # `copy` and Celery rebuild an error by passing `args` to the constructor.
+# In every subclass, `args` must match the constructor's arguments. The reason is that `pickle`,
+# `copy` and Celery rebuild an error by passing `args` to the constructor.
 
 
 class Compacted(Refused):
