@@ -24,7 +24,8 @@ from dwcp_cli import main
 try:
     main()
 finally:
-    slow = {"aiohttp", "cryptography", "dwcp_maintenance", "dwcp_operator", "dwcp_replica", "pydantic", "sqlite3"}
+    slow = {"aiohttp", "cryptography", "pydantic", "sqlite3"}
+    slow |= {"dwcp_maintenance", "dwcp_operator", "dwcp_replica"}
     print(*sorted(slow & set(sys.modules)), file=sys.stderr)
 """
 
