@@ -57,7 +57,7 @@ def test_commands_refuse_the_directory(paris: Path, line: str) -> None:
 
 
 def test_a_member_refuses_its_volume(paris: Path) -> None:
-    with pytest.raises(ForeignDirectory, match=REFUSAL):
+    with pytest.raises(ForeignDirectory, match=f"{REFUSAL}.* replace it"):
         DataDirectory.open(
             paris / "members/ledger-paris-0", name="ledger-paris-0", cluster="ledger"
         )

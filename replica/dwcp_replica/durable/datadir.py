@@ -35,7 +35,7 @@ from dwcp_protocol.messages.records import (
     decode_genesis,
     has_other_format,
     new_version_problem,
-    version_problem,
+    old_version_problem,
 )
 from dwcp_replica.durable import rekey
 from dwcp_replica.durable.faults import (
@@ -336,7 +336,12 @@ def check_version(path: Path) -> None:
 def check_cluster_version(path: Path) -> None:
     """Raise ForeignDirectory if the member's cluster has a version that this code lacks."""
     version = marked_version(path)
-    if version is not None and (problem := version_problem(version)):
+    if version is None:
+        return
+    if problem := old_version_problem(version):
+        advice = "If the status shows that already, this member missed the change: replace it"
+        raise ForeignDirectory(f"{path}: {problem}. {advice}")
+    if problem := new_version_problem(version):
         raise ForeignDirectory(f"{path}: {problem}")
 
 
