@@ -374,10 +374,11 @@ def test_sites_of_different_releases_found_and_join_a_cluster(newer: str, tmp_pa
             add_site(sites, name, code)
         agree(sites.all, policy_of(sites.all))
         assert cluster_versions(sites.all) == {CLUSTER_VERSION}
-        warning = sites.all[0].condition("VersionBehind")["message"]
-        assert warning.endswith(f"held back by ledger-{NAMES[1]}-0: not updated")
+        first = sites.all[0]
+        reason = f"held back by ledger-{NAMES[1]}-0: not updated"
+        first.wait(reason, lambda: first.condition("VersionBehind")["message"].endswith(reason))
 
-        sites.all[0].ok("put", "shared/colour", "blue")
+        first.ok("put", "shared/colour", "blue")
         for version, name, code in ((2, "lima", newer), (3, "oslo", WORKING_TREE)):
             add_site(sites, name, code)
             agree(sites.all, policy_of(sites.all, version))
@@ -397,7 +398,7 @@ def test_a_founder_with_the_previous_release_is_told_to_update(
             add_site(sites, name, WORKING_TREE)
         policy = policy_of(sites.all)
         for site in sites.all:
-            site.dwcp("up", "-f", site.manifest(policy), "--detach", "--timeout", "1")
+            site.dwcp("up", "-f", site.manifest(policy=policy), "--detach", "--timeout", "1")
         advice = f"{outdated.name} would start the cluster with cluster version 1"
         for site in sites.all:
             site.wait(advice, lambda site=site: advice in site.status()["policy"]["pending"])
