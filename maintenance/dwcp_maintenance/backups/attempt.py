@@ -11,7 +11,7 @@ to restore it into a temporary file. We try three methods, starting with the che
    that signed the old chain have left the cluster.
 
 Members may lie. If a download fails its checks, we download again from another member. Old backups
-are deleted only after a successful test, and only if the new backup continues them (retention.py).
+are deleted only after a successful test, and not if the history went back (retention.py).
 
 The key-value state comes from a single member. Shared documents come from all members, because
 document edits bypass the replicated log. In a cluster with sites, a site downloads the data only
@@ -377,8 +377,11 @@ class Attempt:
         verified = self._fetch_once(chain)
         # Members sometimes *compact* a document, which replaces its old edits with a snapshot. If
         # that happens between our downloads, the backup may lack the document. Then try once more.
-        lacks_documents = any(loss.reason == LOST_DOCUMENTS for loss in verified.losses)
-        return self._fetch_once(chain) if lacks_documents else verified
+        if any(loss.reason == LOST_DOCUMENTS for loss in verified.losses):
+            verified = self._fetch_once(chain)
+        if self._has_quorum:  # otherwise the sender may only be lagging
+            self._retention.note_breaks()
+        return verified
 
     def _fetch_once(self, chain: Chain | None) -> Verified:
         """Download all members' documents, then ask one member after another for a valid state.

@@ -13,9 +13,8 @@ Instead, we take a small *fingerprint* of the older backup's end, and look for i
   covers changes that have no revision.
 - A document contains all its edits, until it is compacted.
 
-There are three outcomes. `find_break` finds a contradiction, which an unbroken history never has.
-Or `remembers` finds the older backup's last change. Or a busy cluster has forgotten that moment,
-and we don't know.
+An unbroken history never has a contradiction. A broken one may show none, if the cluster has
+forgotten that moment.
 
 No restore may be finished here, because its last step drops the history and the trail.
 """
@@ -66,7 +65,6 @@ class StoreFingerprint(Struct, frozen=True):
     index: int
     revision: int
     history: bytes | None
-    machine_results: bytes
     trail: tuple[LastRows, ...]
 
     @classmethod
@@ -81,8 +79,7 @@ class StoreFingerprint(Struct, frozen=True):
                 digest = _digest_of_rows(block)
                 trail.append(LastRows(log, end.index, extent.last, len(block), digest))
         history = _history_hash(store, store.revision)
-        _, results = store.machine.latest()
-        return cls(store.applied_index, store.revision, history, results, tuple(trail))
+        return cls(store.applied_index, store.revision, history, tuple(trail))
 
 
 class Fingerprint(Struct, frozen=True):
@@ -108,20 +105,6 @@ def find_break(older: Fingerprint, newer: Importer) -> str | None:
         or break_in_changes(older.store, newer.flush())
         or _break_in_documents(older, newer.documents)
     )
-
-
-def remembers(newer: Store, older: StoreFingerprint) -> bool:
-    """True if `newer` has the last change of `older`, and therefore also the earlier changes."""
-    if not older.trail:
-        return True  # nothing had been changed yet
-    last_index = max(rows.index for rows in older.trail)
-    for rows in older.trail:
-        if rows.index == last_index and rows.size_bytes and rows.are_in(newer):
-            return True
-    # The hash of the keys says nothing about a state machine's commands.
-    _, results = newer.machine.latest()
-    history = _history_hash(newer, older.revision)
-    return results == older.machine_results and history is not None and history == older.history
 
 
 def break_in_store(older: Store, newer: Store) -> str | None:

@@ -1,18 +1,15 @@
-"""Deletes old backups, but only behind a backup that is known to continue them.
+"""Deletes old backups, unless there is evidence that the cluster's history went back.
 
-After a cluster's history went back, an old backup may be the only copy of acknowledged writes. A
-schedule must not push it out.
+After the history went back, an old backup may be the only copy of acknowledged writes. A schedule
+must not push it out.
 
 1. Nothing is deleted while the operator reports that the history went back.
 2. A full backup is not stored if it contradicts the newest chain (continuity.py). So the newest
    backup stays the good one, and the retries of a failing schedule don't fill the storage.
-3. A chain is deleted only if the new backup is known to continue it. In doubt, we store the new
-   backup, keep the chain, and warn. A failure would leave a busy cluster without new backups.
+3. A chain that was contradicted once is kept. A busy cluster soon overwrites the evidence.
 
 Each chain has a small file, its *lineage*. It holds the chain's fingerprint, so that a comparison
-need not read the chain. It also lists the older chains that this chain continues. So the cluster
-has to remember only the previous backup, however many are kept. If the lineage is missing or out of
-date, we read the chain once.
+need not read the chain. If the lineage is missing or out of date, we read the chain once.
 
 The chains from before a restore or recovery are kept too. They may have writes that the new cluster
 lacks. They no longer grow, so the schedule continues.
@@ -29,10 +26,11 @@ from typing import Final
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from dwcp_maintenance.backups.catalog import Catalog, Chain
 from dwcp_maintenance.backups.chain_tip import load_note, save_note
-from dwcp_maintenance.backups.continuity import Fingerprint, find_break, remembers
+from dwcp_maintenance.backups.continuity import Fingerprint, find_break
 from dwcp_maintenance.backups.errors import BackupError
 from dwcp_maintenance.backups.replay import Replay
 from dwcp_protocol.cluster.verified_history import HISTORY_FILE, VerifiedHistory
@@ -69,16 +67,19 @@ class Lineage(Struct, frozen=True):
     number: int
     size_bytes: int
     fingerprint: Fingerprint
-    continued: frozenset[str]
-    """The last file of each chain that this chain continues."""
+    was_contradicted: bool = False
+
+    @classmethod
+    def of(cls, chain: Chain, fingerprint: Fingerprint) -> Lineage:
+        """The lineage of a chain that now ends in this fingerprint."""
+        return cls(max(chain.files), chain.last.size_bytes, fingerprint)
 
 
 @dataclass(slots=True)
 class _Comparison:
-    """How a download relates to the stored chains, which are named by their last files."""
+    """A download's fingerprint, and how it contradicts stored chains, by their stems."""
 
     fingerprint: Fingerprint
-    continued: set[str] = field(default_factory=set)
     breaks: dict[str, str] = field(default_factory=dict)
 
 
@@ -91,8 +92,10 @@ class Retention:
         self._genesis = genesis
         self._data_dir = data_dir
         self._download: _Comparison | None = None
-        self._newest: _Comparison | None = None
-        """The comparison of the backup that this attempt has added as the newest one."""
+        self._stored: _Comparison | None = None
+        """The comparison of the last download that this attempt has stored."""
+        self._lineages: dict[str, Lineage] = {}
+        """The chains that were compared, by their stems."""
         self._unreadable: dict[str, str] = {}
 
     def check_alarm(self) -> None:
@@ -110,17 +113,23 @@ class Retention:
         """Compare a download with the stored chains, before its trial restore is finished."""
         newer = download.importer
         found = _Comparison(Fingerprint.of(newer))
-        for chain in reversed(self._catalog.chains(self._series)):
-            name = chain.last.name
+        for chain in self._catalog.chains(self._series):
             if extends is not None and chain.stem == extends.stem:
-                if own := self._load(chain):
-                    found.continued |= own.continued
-            elif lineage := self._lineage(chain, trusted, on_progress):
-                if problem := find_break(lineage.fingerprint, newer):
-                    found.breaks[name] = problem
-                elif remembers(newer.flush(), lineage.fingerprint.store):
-                    found.continued |= {name, *lineage.continued}
+                continue
+            lineage = self._lineage(chain, trusted, on_progress)
+            if lineage is None:
+                continue
+            self._lineages[chain.stem] = lineage
+            if problem := find_break(lineage.fingerprint, newer):
+                found.breaks[chain.stem] = problem
         self._download = found
+
+    def note_breaks(self) -> None:
+        """Mark the chains that the download contradicts. Call this once it is verified."""
+        if self._download is None:
+            return
+        for stem in self._download.breaks:
+            self._save(stem, replace(self._lineages[stem], was_contradicted=True))
 
     def check_download(self) -> None:
         """Fail if the download contradicts the newest chain."""
@@ -129,31 +138,26 @@ class Retention:
 
     def note_stored(self, name: str) -> None:
         """Save the lineage of the download, which was stored under this name."""
-        if (download := self._download) is None:
+        if self._download is None:
             return
-        chains = self._catalog.chains(self._series)
-        for chain in chains:
+        self._stored = self._download
+        for chain in self._catalog.chains(self._series):
             if chain.last.name == name:
-                self._save(chain, download, chains)
-        if chains[-1].last.name == name:
-            self._newest = download
-        elif self._newest is not None:
-            # The previous chain was extended past the new full backup, so the log connects them.
-            self._newest.continued |= {name, *download.continued}
-            self._save(chains[-1], self._newest, chains)
+                self._save(chain.stem, Lineage.of(chain, self._download.fingerprint))
 
     def prune(self, expired: list[str], on_removed: Callable[[str], None]) -> list[str]:
         """Delete the chains of these files. Return warnings about those that have to stay."""
-        if (newest := self._newest) is None:
+        if self._stored is None:
             return []
         old = [chain for chain in self._catalog.chains(self._series) if chain.last.name in expired]
         for chain in reversed(old):
-            self._check(chain, newest)
+            self._check(chain, self._stored)
         self.check_alarm()
         storage = self._catalog.storage
         kept = []
         for chain in old:
-            if chain.last.name not in newest.continued:
+            lineage = self._lineages.get(chain.stem)
+            if lineage is None or lineage.was_contradicted:
                 kept.append(chain)
                 continue
             # Begin at the end, so that the rest of the chain is usable after an interruption.
@@ -167,51 +171,47 @@ class Retention:
     def _explain(self, kept: list[Chain]) -> list[str]:
         warnings = []
         foreign = []
-        forgotten = []
+        contradicted = []
         for chain in kept:
             if error := self._unreadable.get(chain.stem):
                 warnings.append(
                     f"{chain.name(0)} cannot be compared with the new backup ({error}), so it is "
                     "kept: move or delete it yourself"
                 )
-            elif self._catalog.genesis(chain) not in (None, self._genesis):
-                foreign.append(chain)
+            elif chain.stem in self._lineages:
+                contradicted.append(chain)
             else:
-                forgotten.append(chain)
+                foreign.append(chain)
         if foreign:
             warnings.append(
                 f"the backups up to {foreign[-1].last.name} are from before a restore or recovery, "
                 "or from another cluster. They may have writes that this cluster lacks, so they "
                 "are kept: move or delete them yourself"
             )
-        if forgotten:
+        if contradicted:
             warnings.append(
-                f"the backups up to {forgotten[-1].last.name} are kept, because the cluster has "
-                "too little history left to show that it continues them. If no volume was restored "
-                "from a snapshot, delete them yourself. To prevent this, set spec.logRetention and "
-                "take incremental backups. See docs/how-to/backup.md#delete-old-backups"
+                f"the backups up to {contradicted[-1].last.name} are kept, because the cluster's "
+                "history went back after they were taken. They may have writes that it lacks: "
+                "move or delete them yourself. See docs/how-to/backup.md#if-the-history-went-back"
             )
         return warnings
 
     def _check(self, chain: Chain, newer: _Comparison) -> None:
-        if problem := newer.breaks.get(chain.last.name):
+        if problem := newer.breaks.get(chain.stem):
             reason = f"the new backup does not continue {chain.last.name}: {problem}"
             raise self._refusal(reason, chain)
 
     def _load(self, chain: Chain) -> Lineage | None:
-        """The chain's saved lineage. The chain may have grown since."""
+        """The chain's saved lineage. None if the chain has changed since."""
         lineage = load_note(self._catalog, chain.stem + _LINEAGE_SUFFIX, Lineage)
-        if lineage is None or lineage.number not in chain.files:
+        if lineage is None or lineage.number != max(chain.files):
             return None
-        return lineage if chain.files[lineage.number].size_bytes == lineage.size_bytes else None
+        return lineage if lineage.size_bytes == chain.last.size_bytes else None
 
-    def _save(self, chain: Chain, found: _Comparison, chains: list[Chain]) -> Lineage:
-        existing = frozenset(other.last.name for other in chains)
-        continued = (existing & found.continued).difference(found.breaks)
-        lineage = Lineage(max(chain.files), chain.last.size_bytes, found.fingerprint, continued)
+    def _save(self, stem: str, lineage: Lineage) -> None:
+        self._lineages[stem] = lineage
         with suppress(OSError):  # the next attempt then reads the chain
-            save_note(self._catalog, chain.stem + _LINEAGE_SUFFIX, lineage)
-        return lineage
+            save_note(self._catalog, stem + _LINEAGE_SUFFIX, lineage)
 
     def _lineage(
         self, chain: Chain, trusted: TrustedHistory, on_progress: OnProgress
@@ -220,8 +220,7 @@ class Retention:
         is_foreign = self._catalog.genesis(chain) not in (None, self._genesis)
         if is_foreign or chain.stem in self._unreadable:
             return None
-        saved = self._load(chain)
-        if saved is not None and saved.number == max(chain.files):
+        if saved := self._load(chain):
             is_ours = saved.fingerprint.record.cluster_id == self._genesis.cluster_id
             return saved if is_ours else None
         # Don't check against today's records. If they are from the wrong history, they would
@@ -233,8 +232,9 @@ class Retention:
         except (BackupError, OSError) as error:
             self._unreadable[chain.stem] = str(error)
             return None
-        found = _Comparison(Fingerprint.of(older.importer), set(saved.continued if saved else ()))
-        return self._save(chain, found, self._catalog.chains(self._series))
+        lineage = Lineage.of(chain, Fingerprint.of(older.importer))
+        self._save(chain.stem, lineage)
+        return lineage
 
     def _refusal(self, reason: str, chain: Chain) -> BackupError:
         url = shlex.quote(self._catalog.storage.url(chain.last.name))

@@ -12,7 +12,6 @@ from dwcp_maintenance.backups.continuity import (
     break_in_changes,
     break_in_store,
     find_break,
-    remembers,
 )
 from dwcp_maintenance.backups.replay import Replay, Verified
 from dwcp_protocol.cluster.backup import BackupEnd, framed
@@ -54,7 +53,6 @@ def without_trail(store: Store) -> Store:
 @pytest.mark.parametrize("later", [[], LATER, [*LATER, COMPACT]])
 def test_an_unbroken_history_agrees(later: list[Operation]) -> None:
     assert break_in_store(store_after(*GOOD), store_after(*GOOD, *later)) is None
-    assert remembers(store_after(*GOOD, *later), StoreFingerprint.of(store_after(*GOOD)))
 
 
 def test_a_shorter_history_is_found() -> None:
@@ -84,13 +82,6 @@ def test_a_busy_history_agrees_after_its_trail_has_dropped_rows() -> None:
     newer = store_after(*GOOD, *flood, COMPACT, genesis=genesis)
     assert any(extent.lost for extent in read_logs(newer.storage).values())
     assert break_in_store(store_after(*GOOD, genesis=genesis), newer) is None
-    assert not remembers(newer, StoreFingerprint.of(store_after(*GOOD, genesis=genesis)))
-
-
-def test_without_the_trail_only_the_right_hash_shows_that_a_history_continues() -> None:
-    older = StoreFingerprint.of(store_after(*GOOD))
-    assert remembers(without_trail(store_after(*GOOD, *LATER)), older)
-    assert not remembers(without_trail(store_after(*COMMON, *LATER)), older)
 
 
 @pytest.mark.parametrize(
@@ -122,17 +113,6 @@ def test_each_hash_of_a_fingerprint_must_match(other_hash: bytes) -> None:
     assert "other changes" in str(break_in_changes(replace(older, trail=other_trail), newer))
     without_trail(newer)
     assert "other changes" in str(break_in_changes(older, newer))
-    assert not remembers(newer, replace(older, history=other_hash))
-    assert not remembers(newer, replace(older, machine_results=other_hash))
-
-
-def test_the_rows_of_an_idle_client_do_not_vouch_for_later_changes() -> None:
-    good = Ledger()
-    branch = Ledger()
-    for ledger in (good, branch):
-        ledger.write(PutRequest(b"common", b""), client="bob")
-    good.write(PutRequest(b"good", b""))
-    assert not remembers(branch.store, StoreFingerprint.of(good.store))
 
 
 def replayed(steps: str) -> Replay:

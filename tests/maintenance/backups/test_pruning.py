@@ -1,4 +1,4 @@
-"""An old backup is deleted only if the new backup is known to continue it.
+"""Old backups are deleted, unless there is evidence that the history went back.
 
 test_retention.py shows this with real members whose volumes go back to a snapshot.
 """
@@ -119,6 +119,7 @@ def test_backups_stay_if_the_wrong_history_has_erased_their_traces(schedule: Sch
     schedule.put(b"good")
     good = [Path(schedule.take()["file"]) for _ in range(3)]
     schedule.start_over()
+    refusal(schedule, keep=1)
     forget(schedule)
     for _ in range(2):
         assert f"up to {good[-1].name} are kept" in schedule.take(keep=1)["warning"]
@@ -126,19 +127,40 @@ def test_backups_stay_if_the_wrong_history_has_erased_their_traces(schedule: Sch
         assert len(schedule.numbers()) == 4
 
 
-def test_a_cluster_needs_to_remember_only_the_previous_backup(schedule: Schedule) -> None:
-    schedule.put()
+def test_a_backup_is_marked_long_before_it_expires(schedule: Schedule) -> None:
+    schedule.put(b"good")
+    good = Path(schedule.take()["file"])
+    schedule.start_over()
+    schedule.take()  # so the newest chain is from the wrong history too
     schedule.take(keep=9)
-    schedule.take(keep=9)
-    schedule.take(keep=9, incremental=9)
     forget(schedule)
-    assert "testedUpTo" in schedule.take(keep=9, incremental=9)
-    schedule.storage.unwritable = (".0003.dwcpbackup",)  # so no log connects the two chains
-    schedule.take(keep=1)
-    assert schedule.numbers() == [[0]]
+    assert f"up to {good.name} are kept" in schedule.take(keep=1)["warning"]
+    assert good.exists()
+    assert len(schedule.numbers()) == 2
 
 
-def test_incremental_backups_let_a_busy_cluster_prune(schedule: Schedule) -> None:
+def test_members_without_a_quorum_are_no_evidence(schedule: Schedule) -> None:
+    schedule.put(b"good")
+    old = schedule.take(keep=1)["file"]
+    schedule.start_over()  # they may only be lagging
+    for sender in schedule.senders[2:]:
+        sender.refuses = ("status",)
+    refusal(schedule, keep=1)
+    for sender in schedule.senders[2:]:
+        sender.refuses = ()
+    schedule.put(b"good")
+    assert "warning" not in schedule.take(keep=1)
+    assert schedule.removed == [old]
+
+
+def test_a_busy_cluster_prunes_its_full_backups(schedule: Schedule) -> None:
+    for _ in range(3):
+        forget(schedule)
+        assert "warning" not in schedule.take(keep=1)
+        assert schedule.numbers() == [[0]]
+
+
+def test_a_busy_cluster_prunes_its_incremental_backups(schedule: Schedule) -> None:
     for _ in range(5):
         forget(schedule)
         assert "warning" not in schedule.take(keep=2, incremental=1)

@@ -16,7 +16,6 @@ def pruning_only_counts() -> None:
     """`--keep` deletes the oldest backups, whether or not the newer ones continue them."""
     retention.has_history_alarm = lambda *_: False
     retention.find_break = lambda *_: None
-    retention.remembers = lambda *_: True
 
 
 def undo_ignores_leases() -> None:
