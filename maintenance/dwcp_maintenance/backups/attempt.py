@@ -103,6 +103,10 @@ class Reporter:
         self.meter.update(progress, time.monotonic())
         self._on_progress(progress)
 
+    def slow_last(self, members: list[Member]) -> list[Member]:
+        """The members in the same order, but with those that were too slow at the end."""
+        return sorted(members, key=lambda member: member.name in self._dropped)
+
     def for_download(self, sender: str, total_bytes: int, liars_max: int) -> OnProgress:
         """A callback that raises NotTakenError if another member should get its turn."""
         began_s = time.monotonic()
@@ -268,7 +272,7 @@ class Attempt:
         """
         record = self._record
         needed = 0 if record.has_sites else liars(len(record.members), record.trust)
-        for member in others:
+        for member in self._reporter.slow_last(others):
             if not (marks and needed):
                 break
             with suppress(BackupError, NotTakenError):
@@ -521,7 +525,7 @@ class Attempt:
             # The store can be larger than its quota, if the quota was lowered.
             self._quota_bytes = max(record.settings.quota_bytes, survey.size_bytes)
             senders = [sources[member] for member in survey.members if member in sources]
-            return record, files, senders, survey.index_min
+            return record, files, self._reporter.slow_last(senders), survey.index_min
 
     def _sources(self, record: EpochRecord) -> dict[Member, Member]:
         """Find the members that accept our permit.

@@ -443,3 +443,15 @@ def test_a_new_epoch_causes_a_test_whether_its_hash_is_higher_or_lower(schedule:
         schedule.ledger.switch(has_entry=False)
         directions.add(schedule.ledger.record.hash() > old_hash)
         assert is_tested(schedule.take(incremental=99))
+
+
+def test_a_member_that_was_too_slow_is_not_asked_again(schedule: Schedule) -> None:
+    def stall(parts: list[BackupPart]) -> list[BackupPart]:
+        schedule.clock.sleep(120)
+        return parts
+
+    schedule.take(incremental=1)
+    schedule.take(incremental=1)
+    schedule.senders[0].tamper = stall
+    schedule.take(incremental=1)  # a full backup, and then the end of the previous chain
+    assert schedule.asked == [0, 1, 1]
