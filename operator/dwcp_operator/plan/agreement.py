@@ -46,6 +46,11 @@ class Agreement:
     suspected: Mapping[str, str]
     good: frozenset[str]
     """The members that vote in the agreed view, and are not known to be faulty."""
+    relied_on: frozenset[str]
+    """The `good` members, if they are a quorum. Otherwise all that vote, even the faulty ones.
+
+    Replacing a faulty member needs a quorum. Without its vote, it would then stay forever.
+    """
     round_trip_us: int | None = None
     store: StoreView | None = None
     heard: frozenset[str] = frozenset()
@@ -107,7 +112,7 @@ def agreement(reports: Mapping[str, Report], names: Sequence[str], trust: str) -
     in_view = (
         name for name, report in reports.items() if (report.epoch, report.view) == (epoch, view)
     )
-    voting = (name for name in in_view if _votes(reports[name]))
+    voting = frozenset(name for name in in_view if name in names and _votes(reports[name]))
     links = {name: report.links for name, report in reports.items()}
     # A member has diverged if it computed a different state from the same log.
     # - If at most f members have diverged, they count as broken and get replaced.
@@ -116,6 +121,7 @@ def agreement(reports: Mapping[str, Report], names: Sequence[str], trust: str) -
     #   out an update only if enough members are good.
     diverged = {name for name, report in reports.items() if report.divergence is not None}
     broken = {*faulty, *diverged} if len(diverged) <= f else {*faulty}
+    good = voting - broken
     return Agreement(
         epoch=epoch,
         view=view,
@@ -124,7 +130,8 @@ def agreement(reports: Mapping[str, Report], names: Sequence[str], trust: str) -
         final_index=agreed_highest((report.final_index for report in reports.values()), f, 0),
         faulty=faulty,
         has_proven_lie=bool(proven),
-        good=frozenset(name for name in voting if name in names and name not in broken),
+        good=good,
+        relied_on=good if len(good) >= quorum(n, trust) else good | (voting & faulty.keys()),
         claimed=claimed,
         disputed=_disputed(reports, set(names) - faulty.keys(), liars(n, trust)),
         suspected=dict(sorted(agreed_values(suspicions, f))),

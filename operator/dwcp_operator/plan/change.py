@@ -183,7 +183,7 @@ def _advance(
         yield steps.AnnounceMembers(wanted.members)
     if behind:
         yield WaitFor(WaitReason.LEARNERS, tuple(behind))
-    elif _is_safe(desired, wanted, known.members, agreed.good):
+    elif _is_safe(desired, wanted, known.members, agreed.relied_on):
         yield steps.OrderMembers(wanted.members)
     else:
         yield WaitFor(WaitReason.QUORUM, wanted.members)
@@ -223,14 +223,14 @@ def _without_documents(desired: Desired, wanted: MembershipChange, observed: Obs
 
 
 def _is_safe(
-    desired: Desired, wanted: MembershipChange, present: tuple[str, ...], good: Collection[str]
+    desired: Desired, wanted: MembershipChange, present: tuple[str, ...], voters: Collection[str]
 ) -> bool:
     """True if both the present members and the next members have a working quorum."""
-    if len(good) < quorum(len(present), desired.trust):
+    if len(voters) < quorum(len(present), desired.trust):
         return False
     # Only a quorum of the next members can make further changes. An epoch without a working quorum
     # could never be repaired.
-    sound = [name for name in wanted.members if name in good or name in wanted.joining]
+    sound = [name for name in wanted.members if name in voters or name in wanted.joining]
     return len(sound) >= quorum(len(wanted.members), desired.trust)
 
 

@@ -93,7 +93,8 @@ def leaving(
     members = list(observed.own(present))
     # Some rules below start a replacement only while a quorum is voting. Once a new member is
     # joining, they no longer need the quorum, so a brief outage doesn't cancel the replacement.
-    may_time_out = len(agreed.good) >= quorum(len(present), desired.trust) or bool(observed.joining)
+    has_quorum = len(agreed.relied_on) >= quorum(len(present), desired.trust)
+    may_time_out = has_quorum or bool(observed.joining)
     reasons: dict[str, DepartureReason] = {}
     for member in members:
         if member.volume is Volume.ABSENT:

@@ -40,10 +40,11 @@ class Forecast:
 def forecast(desired: Desired, observed: Observed) -> Forecast:
     """Predict the operator's next steps. Without a quorum, no step is expected to succeed."""
     reports = verified_reports(observed)
-    good = agreement(reports, desired.members, desired.trust).good
-    if len(good) < quorum(len(desired.members), desired.trust):
+    voters = agreement(reports, desired.members, desired.trust).relied_on
+    if len(voters) < quorum(len(desired.members), desired.trust):
         return Forecast((), (WaitFor(WaitReason.QUORUM, ()),))
-    newest = max((reports[name] for name in sorted(good)), key=lambda report: report.applied_index)
+    voters_reports = (reports[name] for name in sorted(voters))
+    newest = max(voters_reports, key=lambda report: report.applied_index)
     model = _Model(desired, observed, replace(newest, evidence=(), stable_checkpoint=0))
     done: list[PlanStep] = []
     for _ in range(ROUNDS_MAX):

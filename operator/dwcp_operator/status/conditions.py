@@ -95,7 +95,14 @@ def _judge_impaired(seen: Situation) -> Verdict:
 
 def _judge_byzantine_fault(seen: Situation) -> Verdict:
     if seen.agreed.faulty:
-        return Verdict("True", Reason.EVIDENCE, "; ".join(seen.agreed.faulty.values()))
+        sentences = list(seen.agreed.faulty.values())
+        if len(sentences) > seen.liars:
+            excess = (
+                f"more members are convicted than the cluster tolerates ({len(sentences)} of "
+                f"{seen.n}), so answers and data may be wrong"
+            )
+            sentences.insert(0, excess)
+        return Verdict("True", Reason.EVIDENCE, "; ".join(sentences))
     if seen.agreed.disputed:
         return Verdict("Unknown", Reason.DISPUTE, describe_disputes(seen.agreed.disputed))
     if seen.agreed.claimed:

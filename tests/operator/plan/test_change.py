@@ -157,12 +157,12 @@ class World:
         return self
 
     def _ordered(self, names: tuple[str, ...]) -> World:
-        able = (self.running & self.volumes) - self.lies - self.gone
+        able = (self.running & self.volumes) - self.gone
         voters = [name for name in self.members if name in able]
         assert len(voters) >= quorum(len(self.members)), "a quorum votes on every change"
         new = [name for name in names if name not in self.members]
         assert set(new) <= self.caught_up, "new members catch up before they join"
-        sound = [name for name in names if name in voters or name in new]
+        sound = [name for name in names if name in able - self.lies or name in new]
         assert len(sound) >= quorum(len(names)), "the next epoch has a quorum"
         return replace(
             self, members=names, epoch=self.epoch + 1, used=self.used | set(names), joining=()
@@ -189,6 +189,9 @@ STARTS = {
     "shrinks": replace(SEVEN_MEMBERS, count=4),
     "lost a volume": World(4, volumes=frozenset(NAMES[1:])),
     "a liar": World(4, lies=frozenset({"demo-0"})),
+    "two liars": World(4, lies=frozenset(NAMES[:2])),
+    "all are liars": World(4, lies=frozenset(NAMES)),
+    "a liar, and a node is gone": World(4, lies=frozenset({"demo-0"}), gone=frozenset({"demo-1"})),
     "grows with a member lost": World(7, volumes=frozenset(NAMES[1:])),
     "a node is gone": World(4, gone=frozenset({"demo-1"})),
     "two of seven nodes are gone": replace(SEVEN_MEMBERS, gone=frozenset({"demo-1", "demo-5"})),
@@ -263,6 +266,14 @@ def test_names_are_never_used_again() -> None:
 def test_a_lost_member_is_replaced_in_its_place_and_not_waited_for() -> None:
     replaced = goal(World(4, volumes=frozenset((*NAMES[:2], NAMES[3]))))
     assert replaced.members == ("demo-0", "demo-1", "demo-4", "demo-3")
+    assert replaced.epoch == 1
+
+
+@pytest.mark.parametrize("convicted", [2, 3, 4])
+def test_any_number_of_convicted_members_is_replaced_while_they_vote(convicted: int) -> None:
+    liars = frozenset(NAMES[:convicted])
+    replaced = goal(World(4, lies=liars))
+    assert liars.isdisjoint(replaced.members)
     assert replaced.epoch == 1
 
 

@@ -308,7 +308,14 @@ def test_evidence_of_f_plus_one_members_is_believed() -> None:
     # A known liar does not count as a spare member.
     assert verdicts(observation)["QuorumAtRisk"] == ("True", "NoSpareMember")
     by_type = conditions_by_type(situation(DESIRED, observation, ()))
-    assert "demo-1: equivocation (term 3, index 12)" in by_type["ByzantineFault"].message
+    assert by_type["ByzantineFault"].message.startswith("demo-1: equivocation (term 3, index 12)")
+
+
+def test_the_status_says_when_more_members_are_convicted_than_may_lie() -> None:
+    witness = report(evidence=(EQUIVOCATION, EvidenceSeen("demo-3", "equivocation", 3, 12)))
+    observation = observed(witness, report(), witness, report())
+    message = conditions_by_type(situation(DESIRED, observation, ()))["ByzantineFault"].message
+    assert message.startswith("more members are convicted than the cluster tolerates (2 of 4)")
 
 
 def test_evidence_of_one_member_is_a_claim() -> None:
