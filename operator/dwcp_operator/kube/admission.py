@@ -30,7 +30,7 @@ from dwcp_operator.kube.snapshot import KubeSnapshot
 from dwcp_operator.resource import rules, template_schema
 from dwcp_operator.resource.backup_store import BackupStore
 from dwcp_operator.resource.pods import PodTemplate
-from dwcp_operator.resource.template import PodOverrides
+from dwcp_operator.resource.template import PodOverrides, inherited
 
 ACCOUNT_LABEL: Final = "dwcp.dev/allow-pod-templates"
 TEMPLATE_BYTES_MAX: Final = 32 * 1024
@@ -119,7 +119,9 @@ class PodPolicy:
         If `store` is given, also check how the Pod accesses the backups' volume or bucket.
         """
         self._image(self._spec.job_image, "spec.image")
-        await self._template(self._spec.job_pod_template, _JOB)
+        template = self._spec.job_pod_template
+        await self._template(template, _JOB)
+        await self._fields(inherited(self._spec.pod_template, template), _MEMBER)
         if store is None:
             return
         if store.claim is not None:
@@ -153,8 +155,10 @@ class PodPolicy:
     async def _template(self, template: PodOverrides | None, role: _Role) -> None:
         if template is None or "serviceAccountName" not in (template.spec or {}):
             await self._default_account()
-        if template is None:
-            return
+        if template is not None:
+            await self._fields(template, role)
+
+    async def _fields(self, template: PodOverrides, role: _Role) -> None:
         written = template.model_dump(mode="json", exclude_none=True)
         if len(json.dumps(written)) > TEMPLATE_BYTES_MAX:
             raise RefusedError(

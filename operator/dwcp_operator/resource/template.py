@@ -21,6 +21,11 @@ from dwcp_operator.resource.metadata import ExtraMetadata
 
 DEFAULT_CONTAINER: Final = "kubectl.kubernetes.io/default-container"
 _MERGE_KEYS: Final = {"containers": "name", "topologySpreadConstraints": "topologyKey"}
+_INHERITED: Final = ("tolerations", "imagePullSecrets", "dnsConfig", "hostAliases")
+"""What a job needs to get a node, to pull the members' image, and to reach the members.
+
+A node selector is not among them: it could keep a job away from the volume with the backups.
+"""
 
 
 class PodOverrides(Model):
@@ -46,6 +51,14 @@ def with_overrides(pod: Mapping[str, Any], overrides: PodOverrides | None) -> di
     default = {DEFAULT_CONTAINER: our_container["name"]}
     metadata["annotations"] = {**default, **metadata.get("annotations", {})}
     return {**pod, "metadata": metadata, "spec": _merged(pod["spec"], overrides.spec or {})}
+
+
+def inherited(members: PodOverrides | None, job: PodOverrides | None) -> PodOverrides:
+    """The fields that a job inherits from the members, because its template does not set them."""
+    members_spec = (members or PodOverrides()).spec or {}
+    job_spec = (job or PodOverrides()).spec or {}
+    names = [name for name in _INHERITED if name in members_spec and name not in job_spec]
+    return PodOverrides(spec={name: members_spec[name] for name in names})
 
 
 def on_nodes_of(other: PodOverrides | None, template: PodOverrides | None) -> PodOverrides:

@@ -238,6 +238,25 @@ def test_jobs_that_read_a_members_volume_run_on_the_members_nodes(members: Objec
     assert scheduling_of(restore) == jobs
 
 
+def test_jobs_inherit_what_they_need_to_run_but_not_the_members_nodes() -> None:
+    members = on_pool("storage") | {"imagePullSecrets": [{"name": "registry"}]}
+    *_, restore = all_pods(subject(gateway={}, podTemplate={"spec": members}))
+    assert scheduling_of(restore) == {"tolerations": members["tolerations"]}
+    assert restore["spec"]["imagePullSecrets"] == members["imagePullSecrets"]
+
+
+def test_a_job_template_can_decline_what_it_would_inherit() -> None:
+    members = {"spec": on_pool("storage")}
+    jobs = {"spec": {"tolerations": []}}
+    *_, restore = all_pods(subject(gateway={}, podTemplate=members, jobPodTemplate=jobs))
+    assert restore["spec"]["tolerations"] == []
+
+
+def test_a_waiting_restore_pod_is_replaced_when_the_members_get_tolerations() -> None:
+    tolerant = subject(podTemplate={"spec": on_pool("storage")})
+    assert backup.restore_hash(tolerant) != backup.restore_hash(subject())
+
+
 def test_an_empty_restriction_allows_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DWCP_ALLOWED_IMAGES", "")
     settings = from_environment().settings.pod

@@ -470,12 +470,15 @@ async def test_a_backup_from_a_volume_mounts_only_that_members_claim_read_only()
         assert "--incremental 0" in arguments
 
 
-async def test_a_refused_template_of_the_members_does_not_reach_a_backup() -> None:
+@pytest.mark.parametrize("source", [{}, {"fromVolume": {"member": "demo-2"}}])
+async def test_a_refused_template_of_the_members_does_not_reach_a_backup(
+    source: dict[str, object],
+) -> None:
     async with serving() as (server, api):
         put_cluster(server)
         cluster = server.objects["dwcpclusters", "shop", "demo"]
         cluster["spec"]["podTemplate"] = {"spec": {"tolerations": "all"}}
-        server.put("dwcpbackups", backup(fromVolume={"member": "demo-2"}))
+        server.put("dwcpbackups", backup(**source))
         await new_reconciler(api).round()
         assert "spec.podTemplate" in condition_of(server, "Complete")["message"]
         assert not server.names("pods")

@@ -45,7 +45,7 @@ from dwcp_operator.kube.objects.resources import of_job
 from dwcp_operator.kube.objects.secrets import AUTHORITY, EPOCHS, GENESIS
 from dwcp_operator.resource.backup_store import BackupStore, BucketSpec
 from dwcp_operator.resource.backups import KIND, BackupSpec, DWCPBackup
-from dwcp_operator.resource.template import on_nodes_of, with_overrides
+from dwcp_operator.resource.template import inherited, on_nodes_of, with_overrides
 from dwcp_runtime.progress import WORK_S_MAX
 from dwcp_runtime.server.probe_settings import PROGRESS_PORT_VARIABLE, WAIT_S_MAX
 
@@ -194,9 +194,11 @@ def _as_job(pod: Object, subject: Subject, *, reads_member_volume: bool = False)
     """
     pod["spec"]["serviceAccountName"] = subject.account
     template = subject.cluster.spec.job_pod_template
+    members_template = subject.cluster.spec.pod_template
+    pod = with_overrides(pod, inherited(members_template, template))
     if reads_member_volume:
         # A local or zonal volume may be out of reach of the nodes that run other jobs.
-        template = on_nodes_of(subject.cluster.template.pod_template, template)
+        template = on_nodes_of(members_template, template)
     return with_overrides(pod, template)
 
 
@@ -311,6 +313,9 @@ def restore_hash(subject: Subject) -> str:
     fields = {"bootstrap", "job_pod_template", "resources"}
     text = subject.cluster.spec.model_dump_json(include=fields, exclude_defaults=True)
     text += subject.cluster.spec.job_image or ""
+    part = inherited(subject.cluster.spec.pod_template, subject.cluster.spec.job_pod_template)
+    if part.spec:
+        text += part.model_dump_json()
     text += "".join(subject.cluster.spec.machine_names)
     if subject.source is not None:
         text += subject.source.model_dump_json(exclude={"preview", "origin"})
