@@ -434,6 +434,10 @@ class Attempt:
         # A liar can send a valid but old backup, which would lack the latest writes.
         if replay.index < index_min or replay.is_cut:
             raise BackupError(f"{sender.name}: it lacks the entries after {replay.index}")
+        # A running member has a final certificate. A lying leader could send a prepared entry,
+        # and then replace it. All later backups would contradict this one.
+        if not replay.importer.is_final:
+            raise BackupError(f"{sender.name}: nothing proves that entry {replay.index} is final")
         if replay.importer.documents.chain.current.epoch < self._record.epoch:
             raise BackupError(f"{sender.name}: its log does not reach epoch {self._record.epoch}")
         if replay.document_lists != document_lists:

@@ -54,7 +54,7 @@ from dwcp_protocol.messages.records import EpochRecord, scope_of
 from dwcp_replica.consensus.log.certificates import Membership
 from dwcp_replica.store.backup.documents import Holding, document_parts, inventory_of
 from dwcp_replica.store.backup.errors import BackupFaultError
-from dwcp_replica.store.backup.state import batch_of, proves_final
+from dwcp_replica.store.backup.state import batch_of, certifies
 from dwcp_runtime.files.atomic import pieces_of
 from dwcp_runtime.files.large_files import PacedWriter
 
@@ -94,7 +94,8 @@ def check_log(file: Path, after: LogEnd, genesis: EpochRecord, record: EpochReco
             raise BackupError(f"the member's log does not end with the stored entry {index}")
         return after
     membership = Membership(record, scope_of(genesis, record), SHARED_VERIFIER)
-    if end.certificate is None or not proves_final(end.certificate, membership, index, top):
+    proof = end.certificate
+    if not (proof and membership.decides(proof.kind) and certifies(proof, membership, index, top)):
         raise BackupError(f"nothing proves that entry {index} is final")
     return LogEnd(index, top, end)
 

@@ -78,7 +78,7 @@ class Volumes:
     def write(self, trusted: TrustedHistory, output: Output) -> Verified:
         """Like `take`, for a caller that may not know the cluster's genesis."""
         cut = Cut(self.until, self.skip_commands_from)
-        with self._read(trusted) as (contents, edits):
+        with self._read(trusted, output) as (contents, edits):
             try:
                 return self._back_up(contents, edits, cut, output)
             except StuckError as stuck:
@@ -89,7 +89,7 @@ class Volumes:
         """Like `take`, but leave out what cannot be executed, and add that to the losses."""
         cut = Cut(self.until, self.skip_commands_from)
         reasons: dict[int, str] = {}
-        with self._read(trusted) as (contents, edits):
+        with self._read(trusted, output) as (contents, edits):
             while True:  # each round leaves out more, or fails
                 try:
                     verified = self._back_up(contents, edits, cut, output)
@@ -122,10 +122,12 @@ class Volumes:
         return [VolumeSource(location, self.tls) for location in locations]
 
     @contextmanager
-    def _read(self, trusted: TrustedHistory) -> Iterator[tuple[Contents, EditPool]]:
+    def _read(self, trusted: TrustedHistory, output: Output) -> Iterator[tuple[Contents, EditPool]]:
         try:
             with scratch_directory() as scratch, closing(StatePool(self.on_progress)) as states:
-                contents = Contents(self._sources(), trusted, states, scratch)
+                contents = Contents(
+                    self._sources(), trusted, states, scratch, starts_cluster=output.starts_cluster
+                )
                 documents = DocumentImporter(contents.chain, SHARED_VERIFIER)
                 documents.follow_epochs()
                 edits = EditPool(contents.volumes, documents.rules)

@@ -69,6 +69,8 @@ from dwcp_protocol.messages.signing import (
 )
 
 FORMAT: Final = STATE_FORMAT
+PREPARED_END_VERSION: Final = 3
+"""From this cluster version on, a backup of stopped volumes may end with a prepared certificate."""
 PART_BYTES_MAX: Final = 32 * 1024 * 1024
 PERMIT_MS_MAX: Final = 3_600_000
 """The longest time for which a permit is valid: one hour."""
@@ -259,7 +261,7 @@ class BackupOperations(Struct, frozen=True, array_like=True, tag="backup-operati
 
 
 class BackupEnd(Struct, frozen=True, array_like=True, tag="backup-end"):
-    """The last part: the proof that the last entry can no longer be replaced.
+    """The last part: the proof that a quorum has voted for the last entry.
 
     `certificate` is None if the last entry is already proven by the checkpoint or by an epoch
     record.

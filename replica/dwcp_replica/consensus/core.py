@@ -472,7 +472,7 @@ class Core:
         Callers may postpone this write to avoid a disk sync. But the certificate on disk may be at
         most one entry behind, because backups depend on it. Suppose that executing entry 10 crashes
         every member. The user then makes a backup from the disks, and a backup includes only
-        entries that a certificate proves final. The certificate for entry 9 is on disk, so entries
+        entries that a certificate proves. The certificate for entry 9 is on disk, so entries
         1 to 9 are rescued.
         """
         certificate = self.certificates.take_unsaved_final()

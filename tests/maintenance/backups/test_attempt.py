@@ -455,3 +455,15 @@ def test_a_member_that_was_too_slow_is_not_asked_again(schedule: Schedule) -> No
     schedule.senders[0].tamper = stall
     schedule.take(incremental=1)  # a full backup, and then the end of the previous chain
     assert schedule.asked == [0, 1, 1]
+
+
+@pytest.mark.parametrize("earlier_backups", [0, 1, 2])
+def test_a_running_member_must_prove_its_log_final(
+    schedule: Schedule, earlier_backups: int
+) -> None:
+    for _ in range(earlier_backups):
+        schedule.take(incremental=9)
+    schedule.put()
+    schedule.senders[0].tamper = lambda parts: [*parts[:-1], schedule.ledger.prepared_end()]
+    schedule.take(incremental=9)
+    assert schedule.asked == [0, 1]

@@ -19,8 +19,9 @@ from dwcp_maintenance.backups.pool.states import StatePool
 from dwcp_maintenance.backups.pool.trial import Cut, Output, Trial
 from dwcp_maintenance.backups.replay import Verified
 from dwcp_protocol.cluster.backup import ResultMark
+from dwcp_protocol.messages.chain import VoteKind
 from dwcp_protocol.messages.operations import PutRequest
-from dwcp_protocol.messages.records import MachineSetting, Settings
+from dwcp_protocol.messages.records import CLUSTER_VERSION, MachineSetting, Settings
 from dwcp_protocol.messages.signing import Signer, digest
 from dwcp_protocol.trusted_history import TrustedHistory
 from dwcp_replica.consensus.effects import (
@@ -115,11 +116,17 @@ class Cluster(Ledger):
     """A ledger with volumes. Entries 1 and 2 open sessions. Then each letter is put as a key."""
 
     def __init__(
-        self, letters: str = "", machine: MachineSetting | None = None, name: str = "test"
+        self,
+        letters: str = "",
+        machine: MachineSetting | None = None,
+        name: str = "test",
+        version: int = CLUSTER_VERSION,
     ) -> None:
         self._marks = _KeptMarks()
         settings = Settings(machine=machine)
-        super().__init__(self._marks, encoded_settings=settings.encoded(), cluster=name)
+        super().__init__(
+            self._marks, encoded_settings=settings.encoded(), cluster=name, version=version
+        )
         self.trusted = TrustedHistory(self.hash)
         self._log: list[Record] = []
         self._logged_count = 0
@@ -132,11 +139,11 @@ class Cluster(Ledger):
             self.write(PutRequest(letter.encode(), f"value of {letter}".encode()))
             self.certify()
 
-    def certify(self) -> None:
+    def certify(self, kind: VoteKind = "commit") -> None:
         """Write the new entries to the log, with a certificate for the last one."""
         self._log += map(EntryRecord, self.entries[self._logged_count :])
         self._logged_count = len(self.entries)
-        self._log.append(CertificateRecord(self._certificate("commit")))
+        self._log.append(CertificateRecord(self._certificate(kind)))
 
     def compact(self) -> None:
         """Replace the log with a certified state."""

@@ -10,7 +10,14 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from dwcp_protocol.cluster.backup import FORMAT, BackupEpochs, BackupHead, BackupPart, framed
+from dwcp_protocol.cluster.backup import (
+    FORMAT,
+    BackupEnd,
+    BackupEpochs,
+    BackupHead,
+    BackupPart,
+    framed,
+)
 from dwcp_protocol.cluster.log import Batch, Entry, batch_digest
 from dwcp_protocol.cluster.switch import AdminOrder, AdminSwitch
 from dwcp_protocol.messages.chain import (
@@ -59,6 +66,8 @@ class Ledger:
         self.certified: list[CertifiedRecord] = []
         self.entries: list[Entry] = []
         self.clock_error_ms = 0
+        self.term = 1
+        """The term of the next entries. The first member must be its leader."""
         self.store = Store(self.record, records=MemoryRecords(), results=results)
         self.store.on_error(reraise)
         self._sequences = {"ann": 0, "bob": 0}
@@ -112,6 +121,10 @@ class Ledger:
         head = BackupEpochs(PackedRecords.of(self.certified))
         return self._with_documents(incremental_parts(head, entries, outline))
 
+    def prepared_end(self) -> BackupEnd:
+        """The end of a backup whose last entry is not known to be final."""
+        return BackupEnd(self._certificate("prepare"))
+
     def checkpoint(self) -> list[BackupPart]:
         """A full backup without entries."""
         head = self._head(self._certificate("checkpoint", self.store.seal()))
@@ -136,7 +149,7 @@ class Ledger:
         body = msgspec.msgpack.encode(batch)
         previous_hash = self.entries[-1].header.hash() if self.entries else self.record.start_hash
         header = EntryHeader(
-            self.record.epoch, 1, index, batch_digest(body), previous_hash, bytes(64)
+            self.record.epoch, self.term, index, batch_digest(body), previous_hash, bytes(64)
         )
         signed = header.signing_bytes(scope_of(self._genesis.record, self.record))
         self.entries.append(Entry(replace(header, sig=self._signers[0].sign(signed)), body))
@@ -151,6 +164,8 @@ class Ledger:
         header = self.entries[-1].header
         scope = scope_of(self._genesis.record, self.record)
         votes = self._votes(vote_signing_bytes(scope, kind, header, state))
+        if kind == "prepare":
+            votes = votes[1:]  # the leader has voted by signing the header
         return Certificate(kind, header, state, votes)
 
     def _head(self, checkpoint: Certificate | None) -> BackupHead:

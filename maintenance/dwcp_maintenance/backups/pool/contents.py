@@ -18,7 +18,7 @@ from dwcp_maintenance.backups.errors import BackupError
 from dwcp_maintenance.backups.pool.log import LogPool, ProvenLog, Run, chain_of
 from dwcp_maintenance.backups.pool.reader import VolumeSource
 from dwcp_maintenance.backups.pool.states import RecordStream, StatePool
-from dwcp_protocol.cluster.backup import ResultMarks
+from dwcp_protocol.cluster.backup import PREPARED_END_VERSION, ResultMarks
 from dwcp_protocol.messages.chain import Certificate, EntryHeader
 from dwcp_protocol.messages.epoch_chain import CertifiedRecord, RecordChain
 from dwcp_protocol.messages.records import (
@@ -100,7 +100,10 @@ class Start:
 
 
 class Contents:
-    """All that the volumes have. Raises BackupError, OSError and sqlite3.Error."""
+    """All that the volumes have. Raises BackupError, OSError and sqlite3.Error.
+
+    Set `starts_cluster` if a new cluster will start from the result at once.
+    """
 
     def __init__(
         self,
@@ -108,6 +111,8 @@ class Contents:
         trusted: TrustedHistory,
         states: StatePool,
         scratch: Path,
+        *,
+        starts_cluster: bool = False,
     ) -> None:
         self.trusted = trusted
         self.states = states
@@ -124,7 +129,8 @@ class Contents:
                     volume.damage.add(f"a piece of its {piece.kind} cannot be decoded")
         self.genesis = self._find_genesis()
         self.chain = self._find_chain()
-        self._log = ProvenLog(self._log_pool, self.chain, trusted)
+        takes_prepared = starts_cluster or self.chain.current.version >= PREPARED_END_VERSION
+        self._log = ProvenLog(self._log_pool, self.chain, trusted, takes_prepared=takes_prepared)
         for volume in self.volumes:
             volume.signer = self._find_signer(volume)
             if volume.signer is None:

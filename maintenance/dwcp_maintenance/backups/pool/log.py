@@ -4,6 +4,10 @@ Each entry's header has the hashes of its body and of the previous entry. So a p
 also identifies all earlier entries, whichever volumes they are on. The proof is a certificate, or
 the record of an epoch that starts after the entry. Entries that no proof leads to are ignored: a
 later leader may have replaced them.
+
+A member answers a client before its final certificate is on disk. So after a power failure, an
+acknowledged entry may have only prepared certificates, which a quorum has stored. Like a view
+change, we keep such entries. Only a leader that signed two logs could have replaced them.
 """
 
 from __future__ import annotations
@@ -81,8 +85,11 @@ class Run:
 class ProvenLog:
     """Finds what is proven in a pool. `chain` must not contradict `trusted`."""
 
-    def __init__(self, pool: LogPool, chain: RecordChain, trusted: TrustedHistory) -> None:
+    def __init__(
+        self, pool: LogPool, chain: RecordChain, trusted: TrustedHistory, *, takes_prepared: bool
+    ) -> None:
         self._pool = pool
+        self._takes_prepared = takes_prepared
         self._chain = chain
         self._history = trusted.with_chain(chain)
         self._epoch_starts = {record.start_hash for record in chain.records}
@@ -97,14 +104,20 @@ class ProvenLog:
             return False
         return self._chain.record(header.epoch) is not None
 
-    def _is_valid(self, certificate: Certificate) -> bool:
-        record = self._chain.record(certificate.header.epoch)
+    def _membership(self, header: EntryHeader) -> Membership:
+        record = self._chain.record(header.epoch)
         assert record is not None, "only headers of known epochs are kept"
-        membership = Membership(record, scope_of(self._chain.genesis, record), SHARED_VERIFIER)
-        return membership.decides(certificate.kind) and membership.is_valid_certificate(certificate)
+        return Membership(record, scope_of(self._chain.genesis, record), SHARED_VERIFIER)
+
+    def _is_valid(self, certificate: Certificate) -> bool:
+        return self._membership(certificate.header).is_valid_certificate(certificate)
 
     def _certificate_of(self, header: EntryHeader) -> Certificate | None:
-        return next(filter(self._is_valid, self._pool.certificates[header.hash()]), None)
+        """A certificate that proves this entry final."""
+        for certificate in self._pool.certificates[header.hash()]:
+            if self._membership(header).decides(certificate.kind) and self._is_valid(certificate):
+                return certificate
+        return None
 
     def checkpoint_of(self, state: bytes) -> tuple[Certificate, bytes] | None:
         """Find the certificate of the state with this digest, and the body of its entry."""
@@ -117,19 +130,36 @@ class ProvenLog:
 
     def run_after(self, start: bytes) -> Run:
         """The longest proven run of entries after the entry with the hash `start`."""
+        final = self._final_run_after(start)
+        if not self._takes_prepared:
+            return final
+        top = final.entries[-1].header.hash() if final.entries else start
+        reached = self._reached_from(top)
+        # A later term comes first, because it may have replaced the entries of an earlier one.
+        headers = [entry.header for entry in reached.values()]
+        headers.sort(key=lambda header: (header.epoch, header.term, header.index), reverse=True)
+        for header in headers:
+            for certificate in self._pool.certificates[header.hash()]:
+                if self._is_valid(certificate):
+                    return Run(final.entries + _path_to(header.hash(), reached), certificate)
+        return final
+
+    def _final_run_after(self, start: bytes) -> Run:
+        reached = self._reached_from(start)
+        for hash_, last in reversed(reached.items()):
+            certificate = self._certificate_of(last.header)
+            if certificate is not None or hash_ in self._epoch_starts:
+                return Run(_path_to(hash_, reached), certificate)
+        return Run((), None)
+
+    def _reached_from(self, start: bytes) -> dict[bytes, Entry]:
+        """The complete entries that descend from `start`, by their hashes, oldest first."""
         reached: dict[bytes, Entry] = {}
         for header in self._headers:
             body = self._pool.bodies.get(header.batch)
             if body is not None and (header.prev == start or header.prev in reached):
                 reached[header.hash()] = Entry(header, body)
-        for hash_, last in reversed(reached.items()):
-            certificate = self._certificate_of(last.header)
-            if certificate is not None or hash_ in self._epoch_starts:
-                entries = [last]
-                while entries[-1].header.prev != start:
-                    entries.append(reached[entries[-1].header.prev])
-                return Run(tuple(reversed(entries)), certificate)
-        return Run((), None)
+        return reached
 
     def last_index(self) -> int:
         """The last entry that is known to be final, even if it cannot be recovered."""
@@ -154,3 +184,11 @@ class ProvenLog:
             if is_other and self._certificate_of(header):
                 return header
         return None
+
+
+def _path_to(top: bytes, reached: dict[bytes, Entry]) -> tuple[Entry, ...]:
+    entries = []
+    while top in reached:
+        entries.append(reached[top])
+        top = reached[top].header.prev
+    return tuple(reversed(entries))

@@ -7,7 +7,7 @@ memory at a time. `Importer` checks the parts in this order:
 2. The state records come next. They must match the digest that a quorum signed at a checkpoint. The
    digest is computed over ranges of keys, so the backup also has the *bounds* of those ranges.
 3. The log entries after the checkpoint must form a hash chain. The importer executes them.
-4. The closing part must prove that the last entry is final.
+4. The closing part must prove that a quorum has voted for the last entry.
 
 A backup also has parts for the shared documents. documents.py checks those parts. For each
 document, the state has a frontier, which holds the digest of the image that the members have agreed
@@ -175,13 +175,10 @@ def batch_of(entry: Entry) -> Batch:
         raise BackupFaultError(f"entry {entry.header.index} cannot be decoded") from None
 
 
-def proves_final(certificate: Certificate, membership: Membership, index: int, top: bytes) -> bool:
-    """True if the certificate proves that the entry with this index and hash is final."""
-    if (certificate.header.index, certificate.header.hash()) != (index, top):
-        return False
-    # If members may lie, a prepared certificate is not enough. The entry could still be replaced,
-    # and we would then restore a write that never took effect.
-    return membership.decides(certificate.kind) and membership.is_valid_certificate(certificate)
+def certifies(certificate: Certificate, membership: Membership, index: int, top: bytes) -> bool:
+    """True if this is a valid certificate, of any kind, for the entry with this index and hash."""
+    is_for_entry = (certificate.header.index, certificate.header.hash()) == (index, top)
+    return is_for_entry and membership.is_valid_certificate(certificate)
 
 
 class Importer:
@@ -209,6 +206,8 @@ class Importer:
         self._trusted = trusted
         self.signers = BackupSigners()
         self.last_header: EntryHeader | None = None
+        self.is_final = True
+        """False if the last entry is only prepared. A backup from stopped volumes may end so."""
         self._named_index = 0
         """The log is proven up to this index, because `trusted` has the hash of that entry."""
         self._jump = jump
@@ -574,17 +573,19 @@ class Importer:
         self._save_some(len(entry.body) + HEADER_BYTES, store.commit)
 
     def prove(self, end: BackupEnd) -> None:
-        """Check that all entries so far are final. Raises BackupFaultError.
+        """Check that a quorum has voted for all entries so far. Raises BackupFaultError.
 
         The caller may pass more entries to `take` afterwards.
         """
         self._end_documents()
         self.flush()
         keys = self._other_signers_of_last_entry()
+        self.is_final = True
         if end.certificate is not None:
             membership = self._membership(end.certificate.header.epoch)
-            if not proves_final(end.certificate, membership, self._index, self._top):
+            if not certifies(end.certificate, membership, self._index, self._top):
                 raise BackupFaultError(f"nothing proves that entry {self._index} is final")
+            self.is_final = membership.decides(end.certificate.kind)
             keys |= signers_of(end.certificate, membership.record)
         elif self._index and not keys:
             raise BackupFaultError(f"nothing proves that entry {self._index} is final")

@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 from itertools import permutations
+from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
+from dwcp_maintenance.backups.pool.trial import Output
+from dwcp_maintenance.backups.volumes import Volumes
 from dwcp_protocol.messages.operations import PutRequest
+from dwcp_protocol.messages.records import CLUSTER_VERSION
+from dwcp_protocol.trusted_history import TrustedHistory
 from dwcp_replica.consensus.effects import BranchRecord, CertificateRecord, EpochBegun
 from support.backups.disks import Cluster, Disk, backup_of, log_loss, pooled
 
@@ -41,6 +46,47 @@ def test_an_entry_without_a_valid_certificate_is_neither_used_nor_lost() -> None
     certificate = disk.log.pop().certificate
     disk.log.append(CertificateRecord(replace(certificate, votes=certificate.votes[:2])))
     assert log_loss(backup_of(disk)) == "writes-after=3"
+
+
+def with_prepared(letters: str, term: int = 1, version: int = CLUSTER_VERSION) -> Disk:
+    """A volume whose entry 3 is final. The puts of these letters are only prepared."""
+    cluster = Cluster("a", version=version)
+    cluster.term = term
+    for letter in letters:
+        cluster.write(PutRequest(letter.encode(), b""))
+    cluster.certify("prepare")
+    return cluster.disk()
+
+
+def test_prepared_entries_are_kept_because_they_may_have_been_acknowledged() -> None:
+    lagging = Cluster("a").disk("member-1")
+    assert log_loss(backup_of(lagging, with_prepared("bc"))) == "writes-after=5"
+
+
+def test_the_prepared_entries_of_a_later_term_win_against_a_longer_log() -> None:
+    for disks in permutations([with_prepared("bcd"), with_prepared("x", term=5)]):
+        assert log_loss(backup_of(*disks)) == "writes-after=4"
+
+
+def test_prepared_entries_never_replace_final_ones() -> None:
+    final = Cluster("ax").disk("member-1")
+    assert log_loss(backup_of(with_prepared("bcd"), final)) == "writes-after=4"
+
+
+def test_a_prepared_certificate_needs_a_quorum() -> None:
+    disk = with_prepared("b")
+    certificate = disk.log.pop().certificate
+    disk.log.append(CertificateRecord(replace(certificate, votes=certificate.votes[:1])))
+    assert log_loss(backup_of(disk)) == "writes-after=3"
+
+
+def test_in_version_2_only_a_recovery_keeps_prepared_entries(tmp_path: Path) -> None:
+    """The previous release could not read such a backup."""
+    volume = with_prepared("b", version=2).save(tmp_path)
+    volumes = Volumes([str(volume)], None, 60, "--until", print)
+    for starts_cluster, index in ((False, 3), (True, 4)):
+        output = Output(tmp_path / "backup", starts_cluster)
+        assert volumes.write(TrustedHistory(None), output).origin.index == index
 
 
 def test_the_next_epoch_proves_the_last_entry() -> None:
