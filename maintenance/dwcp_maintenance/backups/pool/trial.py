@@ -50,6 +50,7 @@ from dwcp_runtime.files.atomic import replacing
 
 REPLAYS_IN_DOUBT: Final = 8
 """How often we repeat a replay if only a few volumes contradict it."""
+_TICKS_PER_LIMIT: Final = 20
 _OTHER_RESULTS: Final = (
     "gives other results than before, so the state machine is not deterministic or was changed "
     "(if you changed it, go back to the previous code instead)"
@@ -286,11 +287,18 @@ def _find_rival(ends: dict[EntryHeader, StoreFingerprint], store: Store) -> Entr
 
 @contextmanager
 def _time_limit(seconds: float) -> Iterator[None]:
-    def interrupt(*_: object) -> None:
-        raise _TimeLimitExceeded
+    """Limit the time in which this process runs. A pause of any length counts as one tick."""
+    ticks_left = _TICKS_PER_LIMIT
 
-    before = signal.signal(signal.SIGALRM, interrupt)
-    signal.setitimer(signal.ITIMER_REAL, seconds)
+    def tick(*_: object) -> None:
+        nonlocal ticks_left
+        ticks_left -= 1
+        if ticks_left == 0:
+            raise _TimeLimitExceeded
+
+    before = signal.signal(signal.SIGALRM, tick)
+    tick_s = seconds / _TICKS_PER_LIMIT
+    signal.setitimer(signal.ITIMER_REAL, tick_s, tick_s)
     try:
         yield
     finally:

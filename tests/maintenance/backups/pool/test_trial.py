@@ -171,8 +171,8 @@ def test_a_command_that_hangs_costs_no_keys(
 
     def hang(bank: Bank, command: bytes, moment: Moment) -> bytes:
         if command == b"2":
-            remaining_s, _ = signal.getitimer(signal.ITIMER_REAL)
-            if 0 < remaining_s <= 30:
+            _, tick_s = signal.getitimer(signal.ITIMER_REAL)
+            for _ in range(round(30 / tick_s)):
                 signal.raise_signal(signal.SIGALRM)  # instead of waiting for the timer
         return apply(bank, command, moment)
 
@@ -181,6 +181,21 @@ def test_a_command_that_hangs_costs_no_keys(
     assert verified.origin.commands_skipped_from == SECOND
     assert verified.revision == REVISION
     assert f"entry {SECOND} takes longer than 30 s" in verified.loss
+
+
+def test_a_pause_of_the_process_is_not_a_stuck_entry(
+    stopped: Stopped, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    apply = Bank.apply
+
+    def resume(bank: Bank, command: bytes, moment: Moment) -> bytes:
+        _, tick_s = signal.getitimer(signal.ITIMER_REAL)
+        if tick_s:
+            signal.raise_signal(signal.SIGALRM)  # the signals of a stopped process arrive as one
+        return apply(bank, command, moment)
+
+    monkeypatch.setattr(Bank, "apply", resume)
+    assert log_loss(stopped.recover()) == f"writes-after={LAST}"
 
 
 def test_commands_are_left_out_from_the_first_that_fails_only_here(
