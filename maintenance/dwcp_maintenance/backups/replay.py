@@ -42,6 +42,7 @@ from dwcp_protocol.cluster.backup import (
     parts_of,
 )
 from dwcp_protocol.cluster.log import Batch, Entry
+from dwcp_protocol.messages.accounts import AccountsGetRequest
 from dwcp_protocol.messages.chain import Certificate
 from dwcp_protocol.messages.epoch_chain import RecordChain
 from dwcp_protocol.messages.records import EpochRecord, Origin
@@ -70,6 +71,7 @@ class Verified:
     - `finding`: whether the backup is proven genuine, based on the user's trusted records.
     - `files`: the stored backups that a recovery has chosen.
     - `state_bytes`: the size of the restored state on a member's disk.
+    - `has_logins`: whether the gateways ask for a login.
     """
 
     origin: Origin
@@ -84,6 +86,7 @@ class Verified:
     end: BackupEnd = field(compare=False)
     files: tuple[str, ...] = field(default=(), compare=False)
     state_bytes: int = field(default=0, compare=False)
+    has_logins: bool = False
 
     @property
     def warning(self) -> str:
@@ -94,7 +97,18 @@ class Verified:
     def loss(self) -> str:
         """A message that says which data may be lost in a recovery from this backup."""
         log = f"entries up to {self.origin.index} are recovered; any later writes are lost"
-        return "; ".join(filter(None, (log, self.warning)))
+        logins = self.logins if self.files else ""
+        return "; ".join(filter(None, (log, self.warning, logins)))
+
+    @property
+    def logins(self) -> str:
+        """Say how a start from this backup may widen the rights at the gateways."""
+        if self.has_logins:
+            return "the gateways' users, passwords and roles go back to those in the backup"
+        return (
+            "the gateways will need no login, as in the backup: if you have switched logins on "
+            "since then, add the users and run `etcdctl auth enable` again"
+        )
 
     @property
     def accepted_loss(self) -> str:
@@ -309,6 +323,7 @@ class Replay:
             raise BackupError(str(error)) from None
         importer = self.importer
         assert importer.origin is not None, "a whole backup was read"
+        accounts = importer.flush().key_store.accounts.get(AccountsGetRequest(), is_admin=False)
         return Verified(
             importer.origin,
             importer.epoch_record(importer.origin.epoch),
@@ -321,6 +336,7 @@ class Replay:
             importer,
             self.end,
             state_bytes=self._state_records.used_bytes + self._state_records.held_bytes,
+            has_logins=accounts.enabled,
         )
 
     def _select(self, part: BackupPart) -> Iterator[BackupPart]:

@@ -13,6 +13,7 @@ import pytest
 from dwcp_maintenance.backups.errors import BackupError, UnprovenBackupError
 from dwcp_maintenance.backups.server import check_only_expected_loss, prepare_backup
 from dwcp_maintenance.backups.sources import Sources
+from dwcp_protocol.messages.accounts import AccountsSetRequest
 from dwcp_protocol.messages.records import Origin, decode_genesis
 from dwcp_protocol.trusted_history import TrustedHistory
 from dwcp_replica.store.backup.loss import Loss
@@ -42,7 +43,19 @@ def test_a_backup_that_has_everything_loses_nothing(
     origin, text = prepare(tmp_path, Cluster("ab"), *disks, accepts_loss=accepts_loss)
     assert origin.loss == "writes-after=4"
     assert origin.revision == FIRST_REVISION
-    assert text == "entries up to 4 are recovered; any later writes are lost"
+    assert text.startswith("entries up to 4 are recovered; any later writes are lost")
+
+
+@pytest.mark.parametrize(
+    ("enabled", "expected"), [(False, "will need no login"), (True, "passwords and roles go back")]
+)
+def test_the_loss_says_what_happens_to_logins(
+    tmp_path: Path, expected: str, *, enabled: bool
+) -> None:
+    cluster = Cluster()
+    cluster.write(AccountsSetRequest(1, enabled, b"users"))
+    _, text = prepare(tmp_path, cluster, accepts_loss=True)
+    assert expected in text
 
 
 @pytest.mark.parametrize(
