@@ -225,6 +225,7 @@ def _print_shared(line: _ReadingLine, layout: Layout, shared: SharedBackup) -> N
 
 def _consents(line: _ReadingLine, verified: Verified, *, yes: bool) -> bool:
     from dwcp_maintenance.backups.catalog import time_text
+    from dwcp_operator.resource.recovery import SIDE_EFFECTS
 
     line.close()
     for file in verified.files:
@@ -232,6 +233,7 @@ def _consents(line: _ReadingLine, verified: Verified, *, yes: bool) -> bool:
     when = time_text(verified.wall_ms / 1000)
     click.echo(f"The data ends at revision {verified.revision}, at {when}.", err=True)
     click.echo(f"Loss: {verified.loss}.", err=True)
+    click.echo(f"Also, {SIDE_EFFECTS}.", err=True)
     if yes:
         return True
     question = "Accept this loss, and replace the cluster?"

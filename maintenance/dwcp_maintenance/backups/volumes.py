@@ -175,8 +175,9 @@ class Volumes:
                     if volume.state == start.table.digest
                 )
                 raise BackupError(
-                    f"only former members have signed the state at entry {start.index}, and it is "
-                    f"only on {holders}: leave out these volumes, or else all the others"
+                    f"the data on {holders} may be forged: only former members have signed the "
+                    f"state at entry {start.index}, and the other volumes have another state. "
+                    f"Try again without {holders}. If you trust that data more, use only it"
                 )
             try:
                 verified = Trial(contents, edits, start, cut, self.entry_s_max).run(output)

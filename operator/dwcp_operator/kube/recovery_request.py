@@ -56,6 +56,7 @@ from dwcp_operator.resource.cluster import PAUSED_ANNOTATION, ClusterStatus
 from dwcp_operator.resource.manifest import first_problem
 from dwcp_operator.resource.recovery import (
     RECOVER_ANNOTATION,
+    SIDE_EFFECTS,
     TEXT_LENGTH_MAX,
     Phase,
     RecoveryBackup,
@@ -527,6 +528,7 @@ def _describe(
             text += f"; the history went back, so writes before entry {history.index} may be lost"
         else:
             text += "; the writes that other members accepted after they went back are lost"
+    text += f". Also, {SIDE_EFFECTS}"
     if renewed:
         text += f". These lost, revoked or rotated keys will be replaced: {', '.join(renewed)}"
     return text

@@ -141,13 +141,14 @@ def replace_cluster(layout: Layout, draft: Path, request: Request) -> Stop:
     Raises AdminError, BackupError, LocalError, NoFreePortsError, OSError, QuorumAliveError.
     """
     check_no_quorum(layout, request.warn)
-    if not request.backups and _was_stopped_healthy(layout):
-        request.warn(
-            "the cluster worked until it was stopped, and has all its volumes. "
-            f"It needs no recovery if `dwcp up {layout.flag}` starts it"
-        )
     read = partial(_read, layout, draft, request)
     if not is_unfinished(layout):
+        if not request.backups and _looks_intact(layout):
+            request.warn(
+                "the cluster has all its volumes, so its members may only be stopped or frozen. "
+                f"It needs no recovery if `dwcp down {layout.flag}` and `dwcp up {layout.flag}` "
+                "bring it back"
+            )
         return ask_and_switch(layout, request, read)
     # If the new members cannot load their data, another backup is the only way out.
     if request.backups and layout.genesis.exists():
@@ -227,10 +228,6 @@ def _looks_intact(layout: Layout) -> bool:
     members = read_cluster(layout.root).members
     has_volumes = all((layout.volume(member.name) / IDENTITY_FILE).exists() for member in members)
     return has_volumes and inconsistency_in(read_status(layout)) is None
-
-
-def _was_stopped_healthy(layout: Layout) -> bool:
-    return not _is_supervised(layout) and _reports_health(layout) and _looks_intact(layout)
 
 
 def _is_supervised(layout: Layout) -> bool:

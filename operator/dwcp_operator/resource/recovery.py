@@ -19,6 +19,11 @@ from dwcp_operator.resource.rules import HASH_PATTERN
 from dwcp_operator.resource.sites import PolicyOrigin
 
 RECOVER_ANNOTATION: Final = "dwcp.dev/recover"
+SIDE_EFFECTS: Final = (
+    "a recovery drops the history of all keys, and the audit rows that are not archived. Running "
+    "programs stop working until they are restarted with the new cluster's files"
+)
+"""What every recovery costs. The user must read this before they agree."""
 TEXT_LENGTH_MAX: Final = 3000
 """A text must fit into a condition's message, together with the advice that follows it."""
 

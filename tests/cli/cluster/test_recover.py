@@ -136,7 +136,7 @@ def test_the_next_boot_starts_the_recovered_cluster(stopped: Local, tmp_path: Pa
 
     stopped.here("down")
     before = contents(stopped.root)
-    assert "needs no recovery if `dwcp up" in stopped.refused("recover")
+    assert "needs no recovery if `dwcp down" in stopped.refused("recover")
     assert contents(stopped.root) == before
     stopped.ok("recover", "--yes")
     assert balance(stopped) == "4"
@@ -259,7 +259,9 @@ def test_the_supervisor_learns_the_cluster_version_of_the_data(stopped: Local) -
 
 def test_a_refusal_changes_nothing(stopped: Local, monkeypatch: pytest.MonkeyPatch) -> None:
     before = contents(stopped.root)
-    assert "any later writes are lost" in stopped.refused("recover")
+    question = stopped.refused("recover")
+    assert "any later writes are lost" in question
+    assert "drops the history of all keys" in question
     with switch.claim(Layout(stopped.root)) as draft:
         assert "another recovery" in stopped.refused("recover", "--yes")
         assert draft.parent.exists()

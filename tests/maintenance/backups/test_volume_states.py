@@ -119,7 +119,7 @@ def test_a_state_that_former_members_could_have_forged_is_refused(tmp_path: Path
     cluster.compact()
     cluster.replace_members(4)
     cluster.disk("new-1").save(tmp_path)
-    with pytest.raises(BackupError, match="state at entry 5, and it is only on new-1: "):
+    with pytest.raises(BackupError, match=r"the data on new-1 may be forged: .* at entry 5,"):
         back_up(tmp_path)
 
 

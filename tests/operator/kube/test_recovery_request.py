@@ -16,7 +16,7 @@ from dwcp_maintenance.backups.first_revision import STEP_MIN
 from dwcp_operator.kube.objects.secrets import data_of, encoded
 from dwcp_operator.resource.access import rotation_annotation
 from dwcp_operator.resource.cluster import PAUSED_ANNOTATION
-from dwcp_operator.resource.recovery import RECOVER_ANNOTATION, target_of
+from dwcp_operator.resource.recovery import RECOVER_ANNOTATION, SIDE_EFFECTS, target_of
 from dwcp_operator.resource.secret_ids import ADMIN, NEXT_ADMIN_FILE
 from dwcp_operator.secret_store import new_key
 from dwcp_protocol.cluster.verified_history import HISTORY_FILE, VerifiedHistory
@@ -139,7 +139,8 @@ def test_a_cluster_is_recovered_in_place(world: World, times: int) -> None:
         client_key = client_files(world)["client.key"]
         lose_two_volumes(world)
         assert phase_of(world) is None, "the last recovery's annotation is still there"
-        assert ask(world) == "From the volumes of demo-0, demo-1: writes after entry 1 are lost"
+        loss = "From the volumes of demo-0, demo-1: writes after entry 1 are lost"
+        assert ask(world) == f"{loss}. Also, {SIDE_EFFECTS}"
         accept(world)
         wait_ready(world)
         check_recovered(world, before, client_key)
