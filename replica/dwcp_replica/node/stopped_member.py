@@ -63,14 +63,14 @@ def signers_on(volume: Path) -> list[Signer]:
     signers: list[Signer] = []
     for name in (KEY, NEXT):
         with suppress(OSError, ValueError):
-            signers.append(_signer(volume, _regular(volume, volume / name).read_bytes()))
+            signers.append(_signer(volume, _regular(volume / name).read_bytes()))
     return signers
 
 
 def _signer(volume: Path, stored: bytes) -> Signer:
     """Decode a key file, and repair it if member.json shows how. Raises ValueError."""
     with suppress(OSError):
-        member = _regular(volume, volume / MEMBER).read_bytes()
+        member = _regular(volume / MEMBER).read_bytes()
         for variant in within_one_bit(stored):
             with suppress(ValueError):
                 signer = _decode_key(variant)
@@ -109,18 +109,18 @@ def pieces_on(volume: Path) -> Iterator[Piece]:
         **{volume / name: _documents for name in DOCUMENT_FILES},
     }
     for path, read in readers.items():
-        yield from _read(volume, path, read)
+        yield from _read(path, read)
 
 
 def records_on(volume: Path) -> Iterator[Piece]:
     """Yield the state's records, in key order unless the file is damaged. Raises OSError."""
-    return _read(volume, volume / _STATE_FILE, partial(_large_table, table="records"))
+    return _read(volume / _STATE_FILE, partial(_large_table, table="records"))
 
 
-def _read(volume: Path, path: Path, read: Callable[[Path], Iterator[Piece]]) -> Iterator[Piece]:
+def _read(path: Path, read: Callable[[Path], Iterator[Piece]]) -> Iterator[Piece]:
     try:
         if path.exists():
-            yield from read(_regular(volume, path))
+            yield from read(_regular(path))
     except ForeignDirectory as error:
         yield damage(str(error))
     except OSError as error:
@@ -129,9 +129,12 @@ def _read(volume: Path, path: Path, read: Callable[[Path], Iterator[Piece]]) -> 
         yield damage(f"{path.name} cannot be read: {error.strerror}")
 
 
-def _regular(volume: Path, path: Path) -> Path:
-    """Refuse links and devices: a link to /dev/zero would be copied until the disk is full."""
-    if path.resolve() != volume.resolve() / path.relative_to(volume) or not path.is_file():
+def _regular(path: Path) -> Path:
+    """Refuse links and devices: a link to /dev/zero would be copied until the disk is full.
+
+    The file's folder may be a link, because some users keep the log on another disk.
+    """
+    if path.is_symlink() or not path.is_file():
         raise OSError(errno.EINVAL, "it is not a regular file")
     return path
 
@@ -155,7 +158,7 @@ def _state(path: Path) -> Iterator[Piece]:
 def _large_table(path: Path, table: PieceKind) -> Iterator[Piece]:
     state = path.parent.parent
     with suppress(OSError):
-        _regular(state, state / "header")
+        _regular(state / "header")
         if has_saved_header(state):
             return state_pieces(path.parent, table)
     return _tables_of_copy(path, table)
@@ -169,7 +172,7 @@ def _tables_of_copy(path: Path, *tables: PieceKind) -> Iterator[Piece]:
         copy_gradually(pieces_of(path), live / path.name)
         # Undo an unsynced commit, as a member does at startup. If that fails, read on.
         with suppress(OSError, struct.error):
-            shutil.copyfile(_regular(state, state / "header"), scratch / "header")
+            shutil.copyfile(_regular(state / "header"), scratch / "header")
             restore_header(scratch)
         yield from state_pieces(live, *tables)
 

@@ -154,6 +154,18 @@ def test_a_volume_cannot_make_the_command_copy_other_files(
 
 
 @pytest.mark.thorough
+def test_a_log_may_be_linked_to_another_disk(stopped: Stopped, tmp_path: Path) -> None:
+    folder = Path(shutil.copytree(stopped.folder, tmp_path / "members"))
+    for volume in volumes_in(folder):
+        elsewhere = (volume / "wal").rename(tmp_path / f"log-of-{volume.name}")
+        (volume / "wal").symlink_to(elsewhere)
+    warnings: list[str] = []
+    verified = take(folder, stopped.genesis, tmp_path / "backup", warn=warnings.append)
+    assert verified.revision == PUTS + 1
+    assert not warnings
+
+
+@pytest.mark.thorough
 def test_one_volume_gives_the_same_first_state_each_time_it_is_read(
     stopped: Stopped, tmp_path: Path
 ) -> None:
