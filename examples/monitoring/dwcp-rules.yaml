@@ -148,7 +148,7 @@ groups:
       summary: 'DWCP at {{ $labels.instance }}: the clock of {{ $labels.process }} differs from those of the other members.'
       runbook: docs/how-to/alerts.md#dwcpclockskew
   - alert: DWCPFileDamaged
-    expr: max by (instance, process) (increase(dwcp_file_damage_total{job="dwcp",role="member"}[1h])) > 0
+    expr: max by (instance, process) (increase(dwcp_file_damage_total{job="dwcp",role="member"}[1h])) > 0 or max by (instance, process) (dwcp_file_damage_total{job="dwcp",role="member"} > 0 and ignoring(file) time() - process_start_time_seconds{job="dwcp",role="member"} < 3600)
     for: 0m
     labels:
       severity: warning

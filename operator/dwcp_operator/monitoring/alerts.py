@@ -296,7 +296,10 @@ def _member_alerts(scope: Scope) -> Iterator[Rule]:
     )
     yield _alert(
         "DWCPFileDamaged",
-        f"max{scope.by_member}(increase(dwcp_file_damage_total{selector}[1h])) > 0",
+        f"max{scope.by_member}(increase(dwcp_file_damage_total{selector}[1h])) > 0"
+        # A member restarts to repair its state, so the counter may seem to stay at 1.
+        f" or max{scope.by_member}(dwcp_file_damage_total{selector} > 0"
+        f" and ignoring(file) time() - process_start_time_seconds{selector} < 3600)",
         "0m",
         "warning",
         f"{scope.title}: {scope.member} has found damage in its files. Check its disk.",

@@ -32,7 +32,7 @@ from dwcp_runtime.server.refusals import Refusals
 from dwcp_runtime.tls.certificates import TlsMonitor
 
 CONTENT_TYPE: Final = CONTENT_TYPE_PLAIN_0_0_4
-CheckedFile = Literal["log", "identity", "documents"]
+CheckedFile = Literal["log", "identity", "documents", "state"]
 """The files that node/scrubbing.py checks. `identity` stands for keys, genesis and invitation."""
 _FSYNC_BUCKETS_S: Final = (
     0.00005,
@@ -409,7 +409,7 @@ class ReplicaMetrics:
         )
         self.wal_damage = self._counter("wal_damage", "Damage found in the log.", ("kind",))
         self.file_damage = self._counter(
-            "file_damage", "Times that a running member has found damage in its files.", ("file",)
+            "file_damage", "Times that a member has found damage in its files.", ("file",)
         )
         for file in get_args(CheckedFile):  # an alert sees no increase in a series that starts at 1
             self.file_damage.labels(file)

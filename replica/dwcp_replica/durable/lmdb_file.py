@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -26,12 +26,47 @@ import lmdb
 from dwcp_protocol.cluster.state import StateRange
 from dwcp_replica.consensus.state_ranges import RangeTable
 from dwcp_replica.durable.faults import DiskFailure, DiskFull
+from dwcp_replica.durable.lmdb_database import CheckedDatabase, bytes_of
 from dwcp_replica.durable.lmdb_table import LmdbTable
 from dwcp_replica.store.digest import LISTING
 from dwcp_runtime import system
 from dwcp_runtime.files.large_files import STEP_BYTES, NoRoomError, check_room, free_gradually
 
 DATA: Final = "data.mdb"
+CHECKSUMS_VERSION: Final = 3
+"""From this cluster version on, the records have checksums. Older code cannot read such a file."""
+DAMAGE: Final = (
+    lmdb.CorruptedError,
+    lmdb.InvalidError,
+    lmdb.PageNotFoundError,
+    lmdb.IncompatibleError,
+    lmdb.CursorFullError,
+    lmdb.BadTxnError,
+    lmdb.BadValsizeError,
+)
+"""The errors that show damage to the file.
+
+Other errors, such as a lack of memory, can hit all members at once. Dropping records after such an
+error could destroy every copy.
+"""
+
+_PLAIN_RECORDS: Final = b"records"
+_CHECKED_RECORDS: Final = b"checked-records"
+
+
+def open_records(env: lmdb.Environment, *, has_checksums: bool) -> LmdbTable:
+    """Open the table of the state's records."""
+    if has_checksums:
+        return LmdbTable(env, _CHECKED_RECORDS, CheckedDatabase)
+    return LmdbTable(env, _PLAIN_RECORDS)
+
+
+def find_checksums(env: lmdb.Environment) -> bool | None:
+    """True if the records in this file have checksums. None if the file is new."""
+    with env.begin() as read:  # the unnamed database lists the others
+        if read.get(_CHECKED_RECORDS) is not None:
+            return True
+        return None if read.get(_PLAIN_RECORDS) is None else False
 
 
 class LmdbView:
@@ -53,8 +88,12 @@ class LmdbView:
 
     def records_in(self, range_: StateRange) -> Iterator[tuple[bytes, bytes]]:
         """The keys and values of one range, in order."""
-        walk = self._file.records_db.walk(self.transaction, range_.low, range_.high)
-        return ((key, read_value()) for key, read_value in walk)
+        try:
+            for key, value in self._file.records_db.walk(self.transaction, range_.low, range_.high):
+                yield key, bytes_of(value)
+        except DAMAGE as error:
+            self._file.on_damage(error)
+            raise
 
     def close(self) -> None:
         """Release the snapshot, so that LMDB can reuse its pages."""
@@ -72,15 +111,22 @@ class _UndoPoint:
 
 
 class LmdbFile:
-    """The LMDB environment in `directory`. Use it from one thread only, except for `copy_to`."""
+    """The LMDB environment in `directory`. Use it from one thread only, except for copying it.
 
-    def __init__(self, directory: Path, map_bytes: int) -> None:
+    `has_checksums` chooses the format of a new file.
+    """
+
+    def __init__(self, directory: Path, map_bytes: int, *, has_checksums: bool) -> None:
         self.directory = directory
+        self.has_checksums = has_checksums
+        self.on_damage: Callable[[Exception], None] = lambda _error: None
+        """Called before a read raises one of the `DAMAGE` errors."""
         self._temporary: BinaryIO | None = None
         """The file, if it has been unlinked. Such a file cannot be reopened."""
         self._open(map_bytes)
         self._views: list[LmdbView] = []
-        self._copying = threading.Lock()
+        self.copying = threading.Lock()
+        """Held by a thread that reads the file."""
         self._undo: _UndoPoint | None = None
 
     def _open(self, map_bytes: int) -> None:
@@ -95,10 +141,12 @@ class LmdbFile:
             readahead=False,
             meminit=False,
         )
-        self.records_db = LmdbTable(self.env, b"records")
+        if (has_checksums := find_checksums(self.env)) is not None:
+            self.has_checksums = has_checksums
+        self.records_db = open_records(self.env, has_checksums=self.has_checksums)
         self.nodes_db = LmdbTable(self.env, b"nodes")
         self.meta_db = LmdbTable(self.env, b"meta")
-        self._map_bytes = self.env.info()["map_size"]
+        self.map_bytes = self.env.info()["map_size"]
         self.page_bytes: int = self.env.stat()["psize"]
         self.read = self.env.begin()
         """A read transaction that sees the state after the last complete write."""
@@ -148,7 +196,7 @@ class LmdbFile:
 
     def enlarge_map(self) -> None:
         """Double LMDB's address space. This takes effect when `undo_write` reopens the file."""
-        self._map_bytes *= 2
+        self.map_bytes *= 2
 
     def undo_write(self) -> None:
         """Undo an incomplete write, and reopen the file. Raises DiskFailure.
@@ -164,13 +212,13 @@ class LmdbFile:
                 f"no room for the state in {self.directory.parent}: free some space, or set TMPDIR"
             )
         self._undo = None
-        with self._copying, _file_errors():
+        with self.copying, _file_errors():
             self.close()
             with (self.directory / DATA).open("r+b") as file:
                 if file.read(len(undo.header)) != undo.header:
                     os.pwrite(file.fileno(), undo.header, 0)
                 file.truncate(undo.size_bytes)  # free the space, which the write-ahead log needs
-            self._open(self._map_bytes)
+            self._open(self.map_bytes)
 
     def view(self, table: RangeTable) -> LmdbView:
         """Open a snapshot of the committed state. `table` lists that state's key ranges."""
@@ -193,7 +241,7 @@ class LmdbFile:
     def copy_to(self, directory: Path) -> None:
         """Copy the committed state without free pages. Can run in any thread. Raises DiskFull."""
         try:
-            with self._copying:
+            with self.copying:
                 self.env.copy(str(directory), compact=True)
         except lmdb.Error as error:
             raise DiskFull(f"no room for a copy of the state ({error})") from error
@@ -208,7 +256,7 @@ class LmdbFile:
         with suppress(OSError):
             copy.with_suffix(".old").hardlink_to(self.directory / DATA)
         copy.replace(self.directory / DATA)
-        self._open(self._map_bytes)
+        self._open(self.map_bytes)
 
     def close(self) -> None:
         """Close the database, without syncing it."""

@@ -17,9 +17,8 @@ restart need not compute them again.
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from itertools import pairwise
 from operator import itemgetter
 from pathlib import Path
 from typing import Final, NoReturn, Protocol, Self
@@ -29,11 +28,13 @@ import msgspec
 
 from dwcp_replica.consensus.state_ranges import RangeTable
 from dwcp_replica.durable.faults import DiskFailure, DiskFull
-from dwcp_replica.durable.lmdb_file import LmdbFile, LmdbView
+from dwcp_replica.durable.lmdb_database import bytes_of
+from dwcp_replica.durable.lmdb_file import DAMAGE, LmdbFile, LmdbView
 from dwcp_replica.durable.lmdb_table import Walk
 from dwcp_replica.durable.lmdb_writer import LmdbWriter
 from dwcp_replica.durable.overlay import Overlay
-from dwcp_replica.store.digest import RANGE, RangeDigest, load_table
+from dwcp_replica.durable.state_rewrite import rewrite
+from dwcp_replica.store.digest import EMPTY, RANGE, RangeDigest, load_table
 from dwcp_replica.store.layout import EVENT, after
 from dwcp_replica.store.records import Target, check_record, check_records
 from dwcp_runtime.files.large_files import scratch_directory
@@ -67,8 +68,8 @@ class CommitGuard(Protocol):
         """Called after a commit is complete."""
         ...
 
-    def note_damage(self) -> None:
-        """Make the replica check all records at its next start."""
+    def note_damage(self, error: Exception) -> None:
+        """Called before a read or a write raises this error, because the file is damaged."""
         ...
 
 
@@ -94,10 +95,10 @@ class _HeldNodes:
         self.changed[name] = node
 
     def fail(self) -> NoReturn:
-        """Note that the records do not match their digest, and raise DiskFailure."""
-        if self._records.guard is not None:
-            self._records.guard.note_damage()
-        raise DiskFailure("a record of the state is damaged: a restart repairs it")
+        """Note that the records do not match their digest, and raise lmdb.CorruptedError."""
+        error = lmdb.CorruptedError("the records do not match their hashes")
+        self._records.note_damage(error)
+        raise error
 
 
 @dataclass(slots=True)
@@ -118,10 +119,13 @@ class _Layer:
 class LmdbRecords:
     """The state of one member (store.records.StateRecords).
 
-    Use it from one thread only, except `copy_to`.
+    Use it from one thread only, except `copy_to` and `rewrite_to`. `has_checksums` chooses the
+    format of a new file. A method that meets damage raises one of the `DAMAGE` errors.
     """
 
-    def __init__(self, directory: Path, map_bytes: int = MAP_BYTES) -> None:
+    def __init__(
+        self, directory: Path, map_bytes: int = MAP_BYTES, *, has_checksums: bool = True
+    ) -> None:
         self.guard: CommitGuard | None = None
         self.view_bytes_max = sys.maxsize
         """If a commit makes the file grow beyond this size, all views (snapshots) are closed."""
@@ -136,7 +140,8 @@ class LmdbRecords:
         """The size of the changes in memory when the last commit failed."""
         self.read_count = 0
         """How many records have been read from the file."""
-        self._file = LmdbFile(directory, map_bytes)
+        self._file = LmdbFile(directory, map_bytes, has_checksums=has_checksums)
+        self._file.on_damage = self.note_damage
         self._held = Overlay()
         """The changes that are not committed yet. None stands for a removed record."""
         self._recent: dict[bytes, bytes | None] = {}
@@ -147,7 +152,10 @@ class LmdbRecords:
         """The changes since the last seal."""
         self._layers: list[_Layer] = []
         self._nodes = _HeldNodes(self)
-        self._table = self._load_table()
+        table = self._load_table()
+        self.has_lost_ranges = table is None
+        """True if the digest's ranges are damaged. Nothing but `rewrite_to` may be used then."""
+        self._table = table or EMPTY
         """The ranges of the committed state."""
         self._digest = RangeDigest(self.get, self.scan, self._nodes, self._table)
         self._target: Target | None = None
@@ -168,13 +176,17 @@ class LmdbRecords:
             records._file.make_temporary()
         return records
 
-    def _load_table(self) -> RangeTable:
+    def _load_table(self) -> RangeTable | None:
         walk = self._file.nodes_db.walk(self._file.read, RANGE, after(RANGE))
-        table = load_table(node() for _, node in walk)
-        if table is None:
-            self._file.env.close()
-            raise lmdb.CorruptedError("the digest's ranges are damaged")
-        return table
+        try:
+            return load_table(bytes_of(node) for _, node in walk)
+        except DAMAGE:
+            return None
+
+    def note_damage(self, error: Exception) -> None:
+        """Tell the guard that the file is damaged."""
+        if self.guard is not None:
+            self.guard.note_damage(error)
 
     # --- records ---------------------------------------------------------------------------------
 
@@ -187,7 +199,11 @@ class LmdbRecords:
         if key in recent:
             return recent[key]
         self.read_count += 1
-        value = self._file.records_db.get(self._file.read, key)
+        try:
+            value = self._file.records_db.get(self._file.read, key)
+        except DAMAGE as error:
+            self.note_damage(error)
+            raise
         if value is None or len(value) <= RECENT_VALUE_BYTES_MAX:
             if len(recent) >= RECENT_MAX:
                 recent.clear()
@@ -201,10 +217,7 @@ class LmdbRecords:
         return self._merged(low, high, reverse=reverse, has_values=True)
 
     def keys(self, low: bytes, high: bytes) -> Iterator[bytes]:
-        """Iterate over the keys in [low, high), without copying their values.
-
-        LMDB still reads the first page of each large value (storage.md, Large deletes).
-        """
+        """Iterate over the keys in [low, high), without reading large values."""
         return map(itemgetter(0), self._merged(low, high, reverse=False, has_values=False))
 
     def _merged(
@@ -224,28 +237,35 @@ class LmdbRecords:
         skips = self._skips[reverse]
         passed: list[bytes] = []
         walk: Walk | None = self._file.records_db.walk(self._file.read, low, high, reverse=reverse)
-        while walk is not None:
-            stored = walk
-            walk = None
-            for key, value in stored:
-                self.read_count += 1
-                if key in values:
-                    passed.append(key)
-                    last = skips.get(key, key)
-                    if last == key:
-                        continue
-                    passed.append(last)
-                    rest = (low, last) if reverse else (last + b"\0", high)
-                    walk = self._file.records_db.walk(self._file.read, *rest, reverse=reverse)
-                    break
-                if passed:
-                    skips.update(dict.fromkeys(passed, passed[-1]))
-                    passed.clear()
-                # First yield the changed records that precede this key in the scan's direction.
-                while changed_key is not None and (changed_key > key) == reverse:
-                    yield changed_key, values[changed_key] or b""
-                    changed_key = next(held, None)
-                yield key, value() if has_values else b""
+        try:
+            while walk is not None:
+                stored = walk
+                walk = None
+                for key, value in stored:
+                    self.read_count += 1
+                    if key in values:
+                        passed.append(key)
+                        last = skips.get(key, key)
+                        if last == key:
+                            continue
+                        passed.append(last)
+                        rest = (low, last) if reverse else (last + b"\0", high)
+                        walk = self._file.records_db.walk(self._file.read, *rest, reverse=reverse)
+                        break
+                    if passed:
+                        skips.update(dict.fromkeys(passed, passed[-1]))
+                        passed.clear()
+                    # First yield the changed records that precede this key in the scan's direction.
+                    while changed_key is not None and (changed_key > key) == reverse:
+                        yield changed_key, values[changed_key] or b""
+                        changed_key = next(held, None)
+                    if isinstance(value, bytes):
+                        yield key, value
+                    else:
+                        yield key, value() if has_values else b""
+        except DAMAGE as error:
+            self.note_damage(error)
+            raise
         if passed:
             skips.update(dict.fromkeys(passed, passed[-1]))
         while changed_key is not None:
@@ -275,23 +295,21 @@ class LmdbRecords:
         self._changed[key] = value
 
     def digest(self) -> bytes:
-        """The digest of the current state. Raises DiskFailure."""
+        """The digest of the current state."""
         return self.ranges().table().digest
 
     def ranges(self) -> RangeDigest:
-        """Bring the digest's ranges up to date, and return them. Raises DiskFailure."""
+        """Bring the digest's ranges up to date, and return them."""
         self._digest.flush()
         return self._digest
 
     def stored_node(self, name: bytes) -> bytes | None:
         """A node of the digest as of the last commit, or None."""
-        return self._file.nodes_db.get(self._file.read, name)
-
-    def check_order(self) -> None:
-        """Read all keys on disk. Raises lmdb.Error if a damaged one is out of order."""
-        keys = map(itemgetter(0), self._file.records_db.walk(self._file.read, b"", None))
-        if any(first >= second for first, second in pairwise(keys)):
-            raise lmdb.CorruptedError("the keys are out of order")
+        try:
+            return self._file.nodes_db.get(self._file.read, name)
+        except DAMAGE as error:
+            self.note_damage(error)
+            raise
 
     # --- commits ---------------------------------------------------------------------------------
 
@@ -313,6 +331,11 @@ class LmdbRecords:
         return self._file.used_bytes
 
     @property
+    def has_checksums(self) -> bool:
+        """True if each read from the file is checked for damage."""
+        return self._file.has_checksums
+
+    @property
     def page_bytes(self) -> int:
         """The size of one page of the file."""
         return self._file.page_bytes
@@ -331,7 +354,7 @@ class LmdbRecords:
             raise DiskFull("no room to start or end a state transfer: it will be tried again")
 
     def seal(self, index: int) -> bytes:
-        """Make a checkpoint at this index, and return its digest. Raises DiskFailure."""
+        """Make a checkpoint at this index, and return its digest."""
         self.ranges().rebalance()
         self._add_layer(index)
         return self.digest()
@@ -374,6 +397,9 @@ class LmdbRecords:
             except lmdb.MapFullError:
                 self._file.enlarge_map()
                 self._undo_write()
+            except DAMAGE as error:
+                self.note_damage(error)
+                raise
             except lmdb.PanicError as error:
                 raise DiskFailure(f"the state cannot be written: {error}") from error
             except (lmdb.Error, DiskFull) as error:
@@ -458,12 +484,21 @@ class LmdbRecords:
         """Open a snapshot of the committed state."""
         return self._file.view(self._table)
 
+    def rewrite_to(
+        self, directory: Path, on_copied: Callable[[int], None], *, has_checksums: bool
+    ) -> None:
+        """Copy the intact committed records (state_rewrite.py). Raises DiskFull."""
+        try:
+            rewrite(self._file, directory, on_copied, has_checksums=has_checksums)
+        except lmdb.Error as error:
+            raise DiskFull(f"no room for a copy of the state ({error})") from error
+
     def copy_to(self, directory: Path) -> None:
         """Copy the committed state without free pages. Can run in any thread. Raises DiskFull."""
         self._file.copy_to(directory)
 
     def replace_file(self, copy: Path) -> None:
-        """Replace the file with a copy from `copy_to`. Raises OSError and lmdb.Error."""
+        """Replace the file with a copy of it. Raises OSError and lmdb.Error."""
         self._writing = None
         self._file.replace_file(copy)
 

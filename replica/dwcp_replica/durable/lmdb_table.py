@@ -24,9 +24,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from hashlib import sha256
+from itertools import chain, starmap
 from typing import Any, Final, TypeAlias
 
 import lmdb
+
+from dwcp_replica.durable.lmdb_database import PlainDatabase, Runs, Transaction, Value
 
 SHORT_BYTES_MAX: Final = 510
 """The longest key that is stored as it is, and the size of a longer key's first segment."""
@@ -34,45 +37,51 @@ _LEVEL_BYTES: Final = 32
 SEGMENT_BYTES: Final = SHORT_BYTES_MAX - _LEVEL_BYTES
 """The size of the segments after the first."""
 
-_Transaction: TypeAlias = "lmdb.Transaction[Any]"
-"""An LMDB transaction. We never pass `buffers=True`, so reads return `bytes`."""
-Walk = Iterator[tuple[bytes, Callable[[], bytes]]]
-"""An iterator of pairs (key, read_value). `read_value()` works only until the iterator advances."""
+Walk: TypeAlias = Iterator[tuple[bytes, Value]]
 
 
 class LmdbTable:
-    """One table, which uses two of the environment's databases. All methods raise lmdb.Error."""
+    """One table, which uses two databases of the given format. All methods raise lmdb.Error."""
 
-    def __init__(self, env: lmdb.Environment, name: bytes) -> None:
-        self._main = env.open_db(name)
-        self._levels = env.open_db(name + b"-long")
+    def __init__(
+        self, env: lmdb.Environment, name: bytes, format_: type[PlainDatabase] = PlainDatabase
+    ) -> None:
+        self._main = format_(env, name)
+        self._levels = format_(env, name + b"-long")
 
-    def get(self, read: _Transaction, key: bytes) -> bytes | None:
+    def get(self, read: Transaction, key: bytes) -> bytes | None:
         """Return the value of a key, or None."""
-        value: bytes | None
         if len(key) <= SHORT_BYTES_MAX:
-            value = read.get(key, None, self._main)
-        else:
-            last_bytes = (len(key) - SHORT_BYTES_MAX - 1) % SEGMENT_BYTES + 1
-            level = sha256(key[:-last_bytes]).digest()
-            value = read.get(level + key[-last_bytes:], None, self._levels)
-        return value
+            return self._main.get(read, key)
+        last_bytes = (len(key) - SHORT_BYTES_MAX - 1) % SEGMENT_BYTES + 1
+        level = sha256(key[:-last_bytes]).digest()
+        return self._levels.get(read, level + key[-last_bytes:])
 
     def walk(
-        self, read: _Transaction, low: bytes, high: bytes | None, *, reverse: bool = False
+        self, read: Transaction, low: bytes, high: bytes | None, *, reverse: bool = False
     ) -> Walk:
         """Iterate over the keys in [low, high). None for `high` means no upper limit."""
-        return self._walk(read, b"", sha256(), (low, high), reverse=reverse)
+
+        def runs(database: PlainDatabase, start: bytes, end: bytes) -> Runs:
+            return database.walk(read, start, end, reverse=reverse)
+
+        return _one_by_one(self._walk(runs, b"", sha256(), (low, high)))
+
+    def salvage(self, read: Transaction, *, reverse: bool = False) -> Walk:
+        """Iterate over all records of a damaged table that may still be intact."""
+
+        def runs(database: PlainDatabase, start: bytes, end: bytes) -> Runs:
+            return database.salvage(read, start, end, reverse=reverse)
+
+        return _one_by_one(self._walk(runs, b"", sha256(), (b"", None)))
 
     def _walk(
         self,
-        read: _Transaction,
+        runs: Callable[[PlainDatabase, bytes, bytes], Runs],
         prefix: bytes,
         hashed: Any,
         bounds: tuple[bytes, bytes | None],
-        *,
-        reverse: bool,
-    ) -> Walk:
+    ) -> Runs:
         """Walk the keys that start with `prefix`.
 
         `hashed` is the SHA-256 object of the prefix, and `bounds` are relative to the prefix.
@@ -89,14 +98,13 @@ class LmdbTable:
             end = level + b"\xff" * (size + 1)
         else:
             end = level + (high if len(high) <= size else high[:size] + b"\1")
-        with read.cursor(db=self._levels if prefix else self._main) as cursor:
-            value = cursor.value
-            for stored in _keys_from(cursor, end if reverse else start, reverse=reverse):
-                if not start <= stored < end:
-                    return
+        for keys, values in runs(self._levels if prefix else self._main, start, end):
+            if not prefix and max(map(len, keys), default=0) <= SHORT_BYTES_MAX:
+                yield keys, values
+                continue
+            for stored, value in zip(keys, values, strict=True):
                 if len(stored) <= SHORT_BYTES_MAX:
-                    key = prefix + stored[skip:] if prefix else stored
-                    yield key, value
+                    yield [prefix + stored[skip:]], [value]
                     continue
                 segment = stored[skip:-1]
                 deeper = hashed.copy()
@@ -105,42 +113,35 @@ class LmdbTable:
                     low[size:] if low.startswith(segment) else b"",
                     high[size:] if high is not None and high.startswith(segment) else None,
                 )
-                yield from self._walk(read, prefix + segment, deeper, rest, reverse=reverse)
+                yield from self._walk(runs, prefix + segment, deeper, rest)
 
-    def put(self, write: _Transaction, keys: Sequence[bytes], values: Mapping[bytes, Any]) -> None:
+    def put(self, write: Transaction, keys: Sequence[bytes], values: Mapping[bytes, Any]) -> None:
         """Set these keys to their `values`. It is fastest if the keys are sorted."""
         if max(map(len, keys), default=0) > SHORT_BYTES_MAX:
             for key in keys:
                 if len(key) > SHORT_BYTES_MAX:
-                    *markers, (db, stored) = self._path(key)
-                    write.put(stored, values[key], db=db)
-                    for db, marker in markers:
-                        write.put(marker, b"", overwrite=False, db=db)
+                    *markers, (database, stored) = self._path(key)
+                    database.put(write, [(stored, values[key])])
+                    for database, marker in markers:
+                        database.put(write, [(marker, b"")])
             keys = [key for key in keys if len(key) <= SHORT_BYTES_MAX]
-        with write.cursor(db=self._main) as cursor:
-            cursor.putmulti(zip(keys, map(values.__getitem__, keys), strict=True))
+        self._main.put(write, zip(keys, map(values.__getitem__, keys), strict=True))
 
-    def delete(self, write: _Transaction, key: bytes) -> None:
+    def delete(self, write: Transaction, key: bytes) -> None:
         """Remove a key, if it exists."""
         if len(key) <= SHORT_BYTES_MAX:
-            write.delete(key, db=self._main)
+            self._main.delete(write, key)
             return
-        for db, stored in reversed(self._path(key)):
-            write.delete(stored, db=db)
-            if db is self._levels:
-                with write.cursor(db=db) as cursor:
-                    level = stored[:_LEVEL_BYTES]
-                    if cursor.set_range(level) and cursor.key().startswith(level):
-                        return  # other keys need the remaining markers
+        for database, stored in reversed(self._path(key)):
+            database.delete(write, stored)
+            if database is self._levels and database.has_prefix(write, stored[:_LEVEL_BYTES]):
+                return  # other keys need the remaining markers
 
-    def pages(self, read: _Transaction) -> int:
+    def pages(self, read: Transaction) -> int:
         """The number of pages that the table occupies."""
-        stats = map(read.stat, (self._main, self._levels))
-        return sum(
-            stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"] for stat in stats
-        )
+        return self._main.pages(read) + self._levels.pages(read)
 
-    def _path(self, key: bytes) -> list[tuple[Any, bytes]]:
+    def _path(self, key: bytes) -> list[tuple[PlainDatabase, bytes]]:
         """The (database, stored key) for each segment of a long key, in order."""
         path = [(self._main, key[:SHORT_BYTES_MAX] + b"\0")]
         hashed = sha256(key[:SHORT_BYTES_MAX])
@@ -152,19 +153,5 @@ class LmdbTable:
         return path
 
 
-def _keys_from(cursor: Any, bound: bytes, *, reverse: bool) -> Iterator[bytes]:
-    """Iterate upwards over the stored keys >= `bound`.
-
-    With `reverse`, iterate downwards over the stored keys < `bound`.
-    """
-    keys: Iterator[bytes] = iter(())
-    if not reverse:
-        is_found = cursor.set_range(bound) if bound else cursor.first()
-        if is_found:
-            keys = cursor.iternext(values=False)
-    elif bound:
-        has_later_key = cursor.set_range(bound)
-        is_found = cursor.prev() if has_later_key else cursor.last()
-        if is_found:
-            keys = cursor.iterprev(values=False)
-    return keys
+def _one_by_one(runs: Runs) -> Walk:
+    return chain.from_iterable(starmap(zip, runs))

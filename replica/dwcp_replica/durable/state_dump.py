@@ -13,6 +13,8 @@ from typing import Final
 
 import lmdb
 
+from dwcp_replica.durable.lmdb_database import bytes_of
+from dwcp_replica.durable.lmdb_file import find_checksums, open_records
 from dwcp_replica.durable.lmdb_table import LmdbTable
 from dwcp_replica.durable.pieces import Piece, PieceKind
 
@@ -29,10 +31,13 @@ def main() -> None:
     _restart_timer()
     environment = lmdb.open(directory, max_dbs=8, readonly=True, lock=False)
     for kind in (kind for kind in TABLES if kind in names):
-        table = LmdbTable(environment, kind.encode())
+        if kind == "records":
+            table = open_records(environment, has_checksums=bool(find_checksums(environment)))
+        else:
+            table = LmdbTable(environment, kind.encode())
         with environment.begin() as read:
-            for key, read_value in table.walk(read, b"", None, reverse=direction == "down"):
-                value = read_value()
+            for key, stored in table.salvage(read, reverse=direction == "down"):
+                value = bytes_of(stored)
                 room_bytes -= _NODE_BYTES_MIN + len(value)
                 if room_bytes < 0:
                     sys.exit("the tables are larger than their file")

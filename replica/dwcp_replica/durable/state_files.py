@@ -36,10 +36,13 @@ from which the digest is computed (store/digest.py). Saving these hashes makes s
 Other replicas read the state through a *view*, which is a read transaction. The file grows while a
 view is open, because LMDB cannot reuse the view's pages.
 
+*Damage.* A member that reads a damaged record (lmdb_database.py) stops. Its next start copies the
+intact records to a new file (state_rewrite.py), and fetches the others in a state transfer.
+
     live/        the LMDB file
     header       the saved header pages
     copy.tmp/    the new LMDB file, while defragmenting
-    damaged      if this file exists, all records are checked at the next startup (`Scrubber`)
+    damaged      if this file exists, the next start repairs the state
 """
 
 from __future__ import annotations
@@ -63,8 +66,9 @@ from dwcp_protocol.cluster.state import StateRange
 from dwcp_replica.consensus.state_ranges import listing_hash, listing_of
 from dwcp_replica.durable.faults import DiskFailure, DiskFull
 from dwcp_replica.durable.files import NO_SPACE, disk_errors
-from dwcp_replica.durable.lmdb_file import DATA
+from dwcp_replica.durable.lmdb_file import DAMAGE, DATA, LmdbView
 from dwcp_replica.durable.lmdb_records import MAP_BYTES, LmdbRecords
+from dwcp_replica.store.digest import EMPTY
 from dwcp_runtime import system
 from dwcp_runtime.files.atomic import make_directory, replace_file, sync_directory
 from dwcp_runtime.progress import OnProgress, Progress, ignore_progress
@@ -80,20 +84,6 @@ _HASH_BYTES: Final = 32
 _SIZE_BYTES: Final = 8
 _TRANSACTION: Final = struct.Struct("=144xQ")
 """The number of the transaction that wrote a header page (`mm_txnid` of a 64-bit LMDB)."""
-_DAMAGE: Final = (
-    lmdb.CorruptedError,
-    lmdb.InvalidError,
-    lmdb.PageNotFoundError,
-    lmdb.IncompatibleError,
-    lmdb.CursorFullError,
-    lmdb.BadTxnError,
-    lmdb.BadValsizeError,
-)
-"""After one of these errors, the state is deleted and fetched again from other members.
-
-Other errors, such as a lack of memory, can hit all members at once. Deleting the state after such
-an error could destroy every copy.
-"""
 
 _log = logging.getLogger(__name__)
 
@@ -101,9 +91,8 @@ _log = logging.getLogger(__name__)
 class Scrubber:
     """Checks all committed records for damage, a few at a time. Commits may happen in between.
 
-    The scrubber compares each key range with the range's stored hash. Nothing else would notice
-    corruption on disk: LMDB has no checksums, and the digest is updated only when records are
-    written. Without the scrubber, a member would keep serving a corrupted value.
+    The scrubber compares each key range with the range's stored hash. It finds damage in records
+    that nobody reads, before the same records are lost on other members too.
     """
 
     def __init__(self, records: LmdbRecords) -> None:
@@ -151,6 +140,12 @@ class StateDirectory:
 
         Without this callback, each commit is synced just before the next commit begins.
         """
+        self.on_damage: Callable[[Exception], None] | None = None
+        """A callback that ends the process, before anybody can ignore the error."""
+        self.was_damaged = False
+        """True if the file was repaired or discarded when it was opened."""
+        self.intact_part: LmdbView | None = None
+        """After a repair: the state with its true digest, but without the lost records."""
         self.is_copying = False
         """True from `begin_copy` until `end_copy`. Set it to False to cancel the copy."""
         self._is_synced = False
@@ -174,23 +169,39 @@ class StateDirectory:
         map_bytes: int = MAP_BYTES,
         check_s: float = CHECK_AT_START_S,
         on_progress: OnProgress = ignore_progress,
+        *,
+        has_checksums: bool = True,
     ) -> StateDirectory:
-        """Open the state as of its last sync. An unreadable file is replaced by an empty one.
+        """Open the state as of its last sync, and repair it if it is damaged.
 
-        Raises DiskFailure, and DiskFull if there is no room for an empty state.
+        `has_checksums` chooses the format of a new file. Raises DiskFailure, and DiskFull if there
+        is no room for an empty state.
         """
+        marker = path / _DAMAGED
+        directory = cls._open(path, map_bytes, has_checksums=has_checksums)
+        was_damaged = marker.exists() or directory._finds_damage(check_s)
+        if was_damaged:
+            directory._mark_damaged()
+            directory._drop_damage(on_progress)
+            directory = cls._open(path, map_bytes, has_checksums=has_checksums)
+            directory._miss_lost_records(on_progress)
+            marker.unlink(missing_ok=True)
+        directory.was_damaged = was_damaged
+        return directory
+
+    @classmethod
+    def _open(cls, path: Path, map_bytes: int, *, has_checksums: bool) -> StateDirectory:
         try:
             with disk_errors(f"open the state in {path}", can_wait=True):
                 make_directory(path)
                 shutil.rmtree(path / _COPY, ignore_errors=True)
-                directory = cls(path, _open_live(path, map_bytes))
+                directory = cls(path, _open_live(path, map_bytes, has_checksums=has_checksums))
         except lmdb.DiskError as error:
             raise DiskFull(f"no room for the state in {path}: free some disk space") from error
         except lmdb.Error as error:
             raise DiskFailure(f"cannot open the state in {path}: {error}") from error
         try:
             directory.sync()
-            directory._check_at_start(check_s, on_progress)
         except DiskFull:
             directory.records.close()
             raise
@@ -198,34 +209,57 @@ class StateDirectory:
 
     # --- damage ----------------------------------------------------------------------------------
 
-    def _check_at_start(self, check_s: float, on_progress: OnProgress) -> None:
-        """Look for damaged records, and arrange to fetch them again from other members."""
-        marker = self.path / _DAMAGED
-        scrubber = self._scrubber
+    def _mark_damaged(self) -> None:
+        with suppress(OSError):  # on a full disk, the next start may have to find the damage again
+            (self.path / _DAMAGED).touch()
+
+    def _finds_damage(self, seconds: float) -> bool:
+        if self.records.has_lost_ranges:
+            return True
         try:
-            if marker.exists():
-                scrubber.check_all(on_progress)
-            else:
-                scrubber.check(check_s)
-            if scrubber.damaged:  # a repair works only if LMDB's keys are still in order
-                self.records.check_order()
-            elif marker.exists() and self.records.target is not None:
-                raise lmdb.CorruptedError("a state transfer found damage that cannot be located")
-        except _DAMAGE as error:
+            self._scrubber.check(seconds)
+        except DAMAGE:
+            return True
+        return bool(self._scrubber.damaged)
+
+    def _drop_damage(self, on_progress: OnProgress) -> None:
+        """Replace the file with one that has only the intact records, and close the directory."""
+        total_bytes = self.records.used_bytes
+
+        def note_progress(copied_bytes: int) -> None:
+            on_progress(Progress("repairing the state", copied_bytes, total_bytes))
+
+        def write(directory: Path) -> None:
+            has_checksums = self.records.has_checksums
+            self.records.rewrite_to(directory, note_progress, has_checksums=has_checksums)
+
+        self.begin_copy()
+        try:
+            self._copy(write)
+        except DiskFull as error:
             self.records.close()
-            (self.path / _HEADER).unlink()  # the next start begins with an empty state
-            raise DiskFailure(f"the state in {self.path} is damaged: {error}") from error
-        if scrubber.damaged:
-            detail = f"{len(scrubber.damaged)} ranges of records do not match their hashes"
-            _log.error("state-damaged", extra={"detail": detail})
-            for range_ in scrubber.damaged:
-                self.records.ranges().repair(range_)
+            _discard(self.path, f"it is damaged, and cannot be repaired: {error}")
+        else:
+            self.end_copy()
+            self.close()
+
+    def _miss_lost_records(self, on_progress: OnProgress) -> None:
+        """Take the lost records out of the digest, so that a state transfer fetches them."""
+        records = self.records
+        if records.digest() == EMPTY.digest:
+            return  # the log may be enough to build the state again
+        self._scrubber.check_all(on_progress)
+        self.intact_part = records.view()
+        for range_ in self._scrubber.damaged:
+            records.ranges().repair(range_)
+        self._scrubber.damaged.clear()
+        try:
             # Pretend that a state transfer was interrupted, by storing a dummy target checkpoint.
-            # The replica then starts a transfer, which fetches the correct records.
-            self.records.set_target(self.records.target or (0, bytes(_HASH_BYTES)))
+            records.set_target((0, bytes(_HASH_BYTES)))
             self.sync()
-            scrubber.damaged.clear()
-        marker.unlink(missing_ok=True)
+        except DiskFull:
+            records.close()
+            raise
 
     def check(self, seconds: float) -> None:
         """Continue the daily check for damage, for about `seconds`. Raises DiskFailure."""
@@ -234,13 +268,10 @@ class StateDirectory:
                 return
             self._scrubber = Scrubber(self.records)
             self._checked_s = time.monotonic()
-        with suppress(*_DAMAGE):
-            with suppress(lmdb.ReadersFullError):  # the next call tries again
-                self._scrubber.check(seconds)
-            if not self._scrubber.damaged:
-                return
-        self.note_damage()
-        raise DiskFailure(f"the state in {self.path} is damaged: a restart repairs it")
+        with suppress(lmdb.ReadersFullError):  # the next call tries again
+            if self._finds_damage(seconds):
+                self.note_damage(lmdb.CorruptedError("the records do not match their hashes"))
+                raise DiskFailure(f"the state in {self.path} is damaged: a restart repairs it")
 
     # --- lmdb_records.CommitGuard ----------------------------------------------------------------
 
@@ -260,10 +291,11 @@ class StateDirectory:
         if self.on_commit is not None:
             self.on_commit()
 
-    def note_damage(self) -> None:
-        """Make the replica check all records at its next startup."""
-        with suppress(OSError):
-            (self.path / _DAMAGED).touch()
+    def note_damage(self, error: Exception) -> None:
+        """Make the next start repair the state."""
+        self._mark_damaged()
+        if self.on_damage is not None:
+            self.on_damage(error)
 
     # --- syncing ---------------------------------------------------------------------------------
 
@@ -318,10 +350,32 @@ class StateDirectory:
 
         Raises DiskFull and DiskFailure.
         """
+        self._copy(self.records.copy_to)
+
+    def copy_with_checksums(self) -> None:
+        """Like `copy`, but add checksums to the records."""
+
+        def stop_if_cancelled(_progress: object) -> None:
+            if not self.is_copying:
+                raise DiskFull("the copy was cancelled")
+
+        def write(directory: Path) -> None:
+            self.records.rewrite_to(directory, stop_if_cancelled, has_checksums=True)
+            # A record that is damaged already must not get a valid checksum.
+            with closing(LmdbRecords(directory)) as copy:
+                scrubber = Scrubber(copy)
+                scrubber.check_all(stop_if_cancelled)
+            if scrubber.damaged:
+                self._mark_damaged()
+                raise DiskFailure(f"the state in {self.path} is damaged: a restart repairs it")
+
+        self._copy(write)
+
+    def _copy(self, write: Callable[[Path], None]) -> None:
         try:
             self.sync()
             (self.path / _COPY).mkdir()
-            self.records.copy_to(self.path / _COPY)
+            write(self.path / _COPY)
             with (self.path / _COPY / DATA).open("rb") as file:
                 system.sync_file(file.fileno())
             with self._syncing:
@@ -380,19 +434,25 @@ class StateDirectory:
             self.remove_copy()
 
 
-def _open_live(path: Path, map_bytes: int) -> LmdbRecords:
-    if (path / _HEADER).exists():
-        try:
-            if restore_header(path):
-                return LmdbRecords(path / _LIVE, map_bytes)
-        except (FileNotFoundError, *_DAMAGE):
-            pass
-        _log.error("state-damaged", extra={"detail": f"{path / _LIVE / DATA} cannot be read"})
+def _discard(path: Path, reason: str) -> None:
+    """Make the next `_open_live` begin with an empty state."""
+    _log.error("state-discarded", extra={"detail": f"{path / _LIVE / DATA}: {reason}"})
+    with disk_errors(f"discard the state in {path}"):
         (path / _HEADER).unlink()
         sync_directory(path)
+
+
+def _open_live(path: Path, map_bytes: int, *, has_checksums: bool) -> LmdbRecords:
+    if (path / _HEADER).exists():
+        with suppress(FileNotFoundError, *DAMAGE):
+            if restore_header(path):
+                return LmdbRecords(path / _LIVE, map_bytes, has_checksums=has_checksums)
+        _discard(path, "it cannot be read")
+        with suppress(OSError):
+            (path / _DAMAGED).touch()
     shutil.rmtree(path / _LIVE, ignore_errors=True)
     try:
-        records = LmdbRecords(path / _LIVE, map_bytes)
+        records = LmdbRecords(path / _LIVE, map_bytes, has_checksums=has_checksums)
     except lmdb.Error as error:
         raise DiskFull(f"cannot create the state in {path}: {error}") from error
     with (path / _LIVE / DATA).open("rb") as file:

@@ -23,7 +23,8 @@ import ssl
 from collections.abc import Iterator
 from contextlib import ExitStack
 from datetime import UTC, datetime
-from typing import Final
+from functools import partial
+from typing import Final, NoReturn
 
 from msgspec import structs
 
@@ -69,11 +70,12 @@ from dwcp_replica.node.config import (
     EXIT_STOPPED,
     NodeConfig,
 )
+from dwcp_replica.node.damage import report_damage
 from dwcp_replica.node.documents.document_thread import DocumentThread
 from dwcp_replica.node.genesis import MemberGenesis
 from dwcp_replica.node.results_file import ResultsFile
 from dwcp_replica.node.running_replica import RunningReplica
-from dwcp_replica.node.startup import recover
+from dwcp_replica.node.startup import Recovered, recover
 from dwcp_replica.node.supervisor import TaskSupervisor, leaves
 from dwcp_replica.store.failed_steps import MachineError
 from dwcp_replica.store.records import View
@@ -92,6 +94,21 @@ _REASONS: Final[dict[type[DataFault], str]] = {
 """The reason codes for refusing to start. All other faults get the code "foreign"."""
 
 _log = logging.getLogger(__name__)
+
+
+def _exit_for_repair(recovered: Recovered, error: Exception) -> NoReturn:
+    """End the process at once, because it has read a damaged record.
+
+    An exception would not be enough. A user's state machine could catch it, and answer anyway.
+    """
+    recovered.state.on_damage = None
+    try:
+        detail = f"the state's file is damaged ({error}). A restart repairs it"
+        _log.critical("state-damaged", extra={"detail": detail})
+        # Members repair each other at the newest stable checkpoint, so some must have saved it.
+        recovered.finish_saving()
+    finally:
+        os._exit(EXIT_FAULT)
 
 
 def _report_lost_volume(detail: str) -> None:
@@ -326,6 +343,10 @@ class ReplicaProcess:
             recovered = await asyncio.to_thread(recover, directory, genesis, self._note_progress)
         finally:
             self._progress = None
+        if self.config.owns_process:
+            recovered.state.on_damage = partial(_exit_for_repair, recovered)
+        if recovered.state.was_damaged:
+            report_damage(self.metrics, "state", "the lost records are fetched from other members")
         if recovered.damage is not None:
             self.metrics.wal_damage.labels(recovered.damage.kind).inc()
             level = logging.WARNING if recovered.damage.harmless else logging.CRITICAL

@@ -29,8 +29,8 @@ from dwcp_protocol.messages.records import Origin, SignedGenesis
 from dwcp_protocol.trusted_history import TrustedHistory
 from dwcp_replica.durable.datadir import DataDirectory
 from dwcp_replica.durable.faults import DiskFull
-from dwcp_replica.durable.state_files import StateDirectory
 from dwcp_replica.node.config import NodeConfig
+from dwcp_replica.node.startup import open_state
 from dwcp_replica.store.backup.errors import BackupFaultError
 from dwcp_replica.store.backup.state import Importer
 from dwcp_runtime.documents.errors import DocumentFileError
@@ -125,7 +125,7 @@ def _import_backup(
     names = [machine.name for machine in machines if machine is not None]
     trusted = TrustedHistory(origin.genesis, machines=names)
     shutil.rmtree(directory.state_path, ignore_errors=True)  # clean up after a failed attempt
-    state = StateDirectory.open(directory.state_path)
+    state = open_state(directory, signed.record)
     try:
         importer = Importer(state.records, Ed25519Verifier(), trusted, lambda _: origin.revision)
         for part in parts_of(pieces):

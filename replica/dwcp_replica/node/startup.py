@@ -20,9 +20,11 @@ from dwcp_replica.consensus.replica import Replica
 from dwcp_replica.consensus.restore import OwnState
 from dwcp_replica.durable.datadir import DataDirectory
 from dwcp_replica.durable.faults import DiskFull, ForeignDirectory
+from dwcp_replica.durable.lmdb_file import CHECKSUMS_VERSION
 from dwcp_replica.durable.recovery import Damage
 from dwcp_replica.durable.segment import DamageKind
 from dwcp_replica.durable.state_files import StateDirectory
+from dwcp_replica.durable.version_marker import marked_version
 from dwcp_replica.durable.wal import Wal, wal_binding
 from dwcp_replica.node.engine.disk_writer import Journal
 from dwcp_replica.node.results_file import ResultsFile
@@ -70,11 +72,33 @@ class Recovered:
     mute: str | None
     keys: Keys
 
+    def finish_saving(self) -> None:
+        """Save the newest stable checkpoint at once. This may interrupt the execution of an entry.
+
+        Raises DiskFull, DiskFailure and lmdb.Error.
+        """
+        self.state.on_commit = None
+        self.state.is_copying = False
+        self.checkpoints.resume_saving()
+        while self.state.records.is_writing:
+            self.checkpoints.continue_saving()
+        self.state.sync()
+
     def close(self) -> None:
         """Close the log, the snapshots and the state file."""
         self.journal.close()
         self.checkpoints.drop()
         self.state.close()
+
+
+def open_state(
+    directory: DataDirectory, genesis: EpochRecord, on_progress: OnProgress = ignore_progress
+) -> StateDirectory:
+    """Open the state. A new file gets a format that all releases in this cluster can read."""
+    version = max(genesis.version, marked_version(directory.path) or 0)
+    return StateDirectory.open(
+        directory.state_path, on_progress=on_progress, has_checksums=version >= CHECKSUMS_VERSION
+    )
 
 
 def recover(
@@ -97,7 +121,7 @@ def recover(
             journal = ClosedLog()
             writable = None
     try:
-        state = StateDirectory.open(directory.state_path, on_progress=on_progress)
+        state = open_state(directory, genesis, on_progress)
     except DiskFull:
         journal.close()
         raise
@@ -107,7 +131,7 @@ def recover(
     except ForeignStateError as error:
         raise ForeignDirectory(str(error)) from error
     results.expect(results.read(store.applied_index))
-    checkpoints = CheckpointStore(store)
+    checkpoints = CheckpointStore(store, state.intact_part)
     # A nonzero `genesis.previous` means that the cluster was restored from a backup. The restored
     # data is not in the log. So if the store is empty, replaying the log cannot rebuild the state.
     # `applied = None` tells the core that the state is lost.

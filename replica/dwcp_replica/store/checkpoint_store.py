@@ -50,10 +50,14 @@ class _Counters:
 
 
 class CheckpointStore:
-    """Saves a store's state when its checkpoint is stable, and serves it to other replicas."""
+    """Saves a store's state when its checkpoint is stable, and serves it to other replicas.
 
-    def __init__(self, store: Store) -> None:
+    After damage, `intact_part` is a view of the saved state that lacks the lost records.
+    """
+
+    def __init__(self, store: Store, intact_part: View | None = None) -> None:
         self._store = store
+        self._intact_part = intact_part
         self._records = store.storage
         self._views: dict[int, View] = {}
         self._fetchers: dict[int, _Fetcher] = {}
@@ -141,6 +145,14 @@ class CheckpointStore:
         """Start a state transfer to this member. Other replicas can still read our open views."""
         self._sealed.clear()
         self._store.begin_transfer(target)
+        index, digest = target
+        part = self._intact_part
+        self._intact_part = None
+        # The other members may be damaged too, and need the records that we still have.
+        if part is not None and part.table().digest == digest:
+            self._views[index] = part
+        elif part is not None:
+            part.close()
 
     def end_transfer(self) -> bytes:
         """End a state transfer to this member. Returns the digest of the new state."""

@@ -42,7 +42,6 @@ from dwcp_protocol.messages.constants import (
     SPLIT_RANGE_SIXTEENTHS,
 )
 from dwcp_protocol.messages.signing import HASH_BYTES
-from dwcp_replica.consensus import state_ranges
 from dwcp_replica.consensus.state_ranges import (
     RangeTable,
     hashes_in,
@@ -141,15 +140,40 @@ class _LargeHashes:
         return record_hash(key, value)
 
 
+def range_of(
+    low: bytes, high: bytes | None, records: Iterable[tuple[bytes, bytes]]
+) -> tuple[StateRange, bytes]:
+    """Compute the range that has exactly these records, and its listing."""
+    hashes = []
+    size_bytes = 0
+    for key, value in records:
+        hashes.append(record_hash(key, value))
+        size_bytes += record_size(key, value)
+    listing = b"".join(sorted(hashes))
+    return StateRange(low, high, len(hashes), size_bytes, listing_hash(listing)), listing
+
+
+def encode_range(range_: StateRange) -> bytes:
+    """Make a RANGE node: the range's hash, followed by the range."""
+    return range_hash(range_) + _encode(range_)
+
+
+def decode_range(node: bytes) -> StateRange | None:
+    """Decode a RANGE node. Returns None if it is damaged."""
+    encoded = node[HASH_BYTES:]
+    return _decode(encoded) if sha256(encoded).digest() == node[:HASH_BYTES] else None
+
+
 def load_table(nodes: Iterable[bytes]) -> RangeTable | None:
     """Decode all RANGE nodes, in the order of their names. Returns None if they are damaged."""
     ranges: list[StateRange] = []
     hashes: list[bytes] = []
     for node in nodes:
-        hashes.append(node[:HASH_BYTES])
-        if listing_hash(node[HASH_BYTES:]) != hashes[-1]:
+        range_ = decode_range(node)
+        if range_ is None:
             return None
-        ranges.append(_decode(node[HASH_BYTES:]))
+        hashes.append(node[:HASH_BYTES])
+        ranges.append(range_)
     if not ranges:
         return EMPTY
     lows = [range_.low for range_ in ranges]
@@ -293,10 +317,9 @@ class RangeDigest:
 
     def repair(self, range_: StateRange) -> None:
         """Recompute a range's listing from its stored records, after disk corruption."""
-        records = list(self.records_in(range_))
-        size_bytes = sum(record_size(key, value) for key, value in records)
+        actual, listing = range_of(range_.low, range_.high, self.records_in(range_))
         at = bisect_left(self._lows, range_.low)
-        self._put(at, range_.low, range_.high, size_bytes, state_ranges.listing_of(records))
+        self._put(at, range_.low, range_.high, actual.size_bytes, listing)
 
     def cut(self, bound: bytes) -> None:
         """Make a new range begin at `bound`. This reads all records of the new range."""
@@ -378,10 +401,10 @@ class RangeDigest:
         self, at: int, low: bytes, high: bytes | None, size_bytes: int, listing: bytes
     ) -> None:
         new = StateRange(low, high, len(listing) // HASH_BYTES, size_bytes, listing_hash(listing))
-        hash_ = range_hash(new)
+        node = encode_range(new)
         self._ranges[at] = new
-        self._hashes[at] = hash_
+        self._hashes[at] = node[:HASH_BYTES]
         self._lows[at] = low
-        self._nodes.set(RANGE + low, hash_ + _encode(new))
+        self._nodes.set(RANGE + low, node)
         self._nodes.set(LISTING + low, listing)
         self._table = None

@@ -9,6 +9,7 @@ from random import Random
 import lmdb
 import pytest
 
+from dwcp_replica.durable.lmdb_database import CheckedDatabase, PlainDatabase, bytes_of
 from dwcp_replica.durable.lmdb_table import SEGMENT_BYTES, SHORT_BYTES_MAX, LmdbTable
 from support.seeds import seeds
 
@@ -18,7 +19,7 @@ BYTES = b"\0\1k\xff"
 
 @pytest.fixture
 def env(tmp_path: Path) -> Iterator[lmdb.Environment]:
-    with lmdb.open(str(tmp_path), map_size=2**28, max_dbs=2, sync=False) as opened:
+    with lmdb.open(str(tmp_path), map_size=2**28, max_dbs=4, sync=False) as opened:
         yield opened
 
 
@@ -31,14 +32,17 @@ def near_boundaries(random: Random, filler: int) -> bytes:
 
 
 @pytest.mark.parametrize("seed", seeds(4))
-def test_it_behaves_like_a_sorted_dict(env: lmdb.Environment, seed: int) -> None:
+@pytest.mark.parametrize("format_", [PlainDatabase, CheckedDatabase])
+def test_it_behaves_like_a_sorted_dict(
+    env: lmdb.Environment, seed: int, format_: type[PlainDatabase]
+) -> None:
     random = Random(seed)
-    table = LmdbTable(env, b"table")
+    table = LmdbTable(env, b"table", format_)
     model: dict[bytes, bytes] = {}
     with env.begin(write=True) as write:
         for _ in range(100):
             new, deleted, low, high = (near_boundaries(random, BYTES[seed]) for _ in range(4))
-            model[new] = random.randbytes(random.randrange(3))
+            model[new] = random.randbytes(random.choice([0, 1, 2, 3000]))
             table.put(write, [new], model)
             deleted = random.choice(list(model)) if random.random() < 0.3 else deleted
             model.pop(deleted, None)
@@ -49,7 +53,7 @@ def test_it_behaves_like_a_sorted_dict(env: lmdb.Environment, seed: int) -> None
                 expected = [(key, model[key]) for key in sorted(within)]
                 for step in (1, -1):
                     walk = table.walk(write, start, end, reverse=step < 0)
-                    assert [(key, value()) for key, value in walk] == expected[::step]
+                    assert [(key, bytes_of(value)) for key, value in walk] == expected[::step]
         for key in model:
             table.delete(write, key)
-        assert table.pages(write) == 0, "a marker is left"
+        assert table.pages(write) == 0, "a marker or a large value is left"

@@ -10,7 +10,6 @@ import secrets
 import subprocess
 import sys
 import tracemalloc
-from collections.abc import Callable
 from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
@@ -26,7 +25,6 @@ from dwcp_replica.durable.lmdb_records import LmdbRecords
 from dwcp_replica.durable.state_files import StateDirectory
 from dwcp_replica.store.digest import HASH_EVERY
 from dwcp_replica.store.layout import event_key
-from dwcp_runtime.progress import Progress
 from support.durable.states import killed, read, written
 
 
@@ -147,101 +145,12 @@ def test_a_state_that_the_process_cannot_map_is_not_taken_for_damaged(tmp_path: 
     reopened.close()
 
 
-def test_a_full_check_reports_its_progress(tmp_path: Path) -> None:
-    directory = StateDirectory.open(tmp_path / "state")
-    written(directory, 0, 500)
-    directory.note_damage()
-    directory.close()
-    reports: list[Progress] = []
-    StateDirectory.open(directory.path, on_progress=reports.append).close()
-    assert reports[-1].done_bytes == reports[-1].total_bytes > 0
-
-
 def test_too_many_readers_are_not_taken_for_damage(tmp_path: Path) -> None:
     directory = StateDirectory.open(tmp_path / "state", check_s=0.0)
     with suppress(lmdb.ReadersFullError):
         while True:
             directory.records.view()
     directory.check(60.0)
-    directory.close()
-
-
-@pytest.mark.parametrize("is_running", [False, True])
-def test_a_changed_value_marks_the_state_as_incomplete_until_it_is_fetched(
-    tmp_path: Path, is_running: bool
-) -> None:
-    directory = StateDirectory.open(tmp_path / "state")
-    directory.records.set(b"account", b"balance=1")
-    digest = written(directory, 0, 500)
-    killed(directory)
-    data = data_file(directory)
-    data.write_bytes(data.read_bytes().replace(b"balance=1", b"balance=9"))
-    if is_running:
-        directory = StateDirectory.open(directory.path, check_s=0.0)
-        with pytest.raises(DiskFailure, match="a restart repairs it"):
-            directory.check(60.0)
-        directory.close()
-    reopened = StateDirectory.open(directory.path, check_s=0 if is_running else 60)
-    records = reopened.records
-    assert records.target is not None
-    assert records.digest() != digest, "a transfer finds the difference"
-    assert records.get(b"k000499") == b"v499"
-
-    records.set(b"account", b"balance=1")
-    assert records.digest() == digest
-    reopened.close()
-
-
-def damaged(
-    path: Path, old: bytes, new: bytes, check_s: float = state_files.CHECK_AT_START_S
-) -> tuple[StateDirectory, bytes]:
-    """Open a state of several ranges after its file has changed. Also returns its true digest."""
-    directory = StateDirectory.open(path)
-    records = directory.records
-    records.update({b"k%06d" % number: b"value %06d" % number for number in range(1200)})
-    digest = records.seal(1)
-    records.commit()
-    data = data_file(directory)
-    killed(directory)
-    assert old in data.read_bytes()
-    data.write_bytes(data.read_bytes().replace(old, new))
-    return StateDirectory.open(path, check_s=check_s), digest
-
-
-@pytest.mark.parametrize(
-    ("old", "change"),
-    [
-        (b"value 000700", lambda records: records.remove(b"k000700")),
-        (b"value 000700", lambda records: records.set(b"k000701", bytes(900_000))),
-        (record_hash(b"k000700", b"value 000700"), lambda records: records.set(b"k000701", b"")),
-    ],
-    ids=["removed", "its range is split", "its listing is changed"],
-)
-def test_damage_that_a_checkpoint_meets_does_not_reach_the_digest(
-    tmp_path: Path, old: bytes, change: Callable[[LmdbRecords], None]
-) -> None:
-    directory, digest = damaged(tmp_path / "state", old, bytes(len(old)), check_s=0.0)
-    change(directory.records)
-    with pytest.raises(DiskFailure, match="a restart repairs it"):
-        directory.records.seal(2)
-    reopened = StateDirectory.open(killed(directory), check_s=0)
-    assert reopened.records.target is not None
-    reopened.records.set(b"k000700", b"value 000700")
-    assert reopened.records.digest() == digest
-    reopened.close()
-
-
-def test_a_state_with_a_key_out_of_order_is_replaced(tmp_path: Path) -> None:
-    with pytest.raises(DiskFailure, match="out of order"):
-        damaged(tmp_path / "state", b"k000700value", b"z000700value", check_s=60.0)
-    reopened = StateDirectory.open(tmp_path / "state")
-    assert list(reopened.records.scan(b"")) == []
-    reopened.close()
-
-
-def test_a_state_with_a_damaged_range_is_replaced(tmp_path: Path) -> None:
-    directory, _ = damaged(tmp_path / "state", b"\x95\xc4\x00\xc4", b"\x95\xc4\x01\xc4")
-    assert list(directory.records.scan(b"")) == []
     directory.close()
 
 
@@ -534,19 +443,3 @@ def test_few_large_records_are_also_written_in_steps(tmp_path: Path) -> None:
     assert max(later - earlier for earlier, later in pairwise(sizes_bytes)) < 2 * 2**20
     assert records.held_bytes == 0
     records.close()
-
-
-@pytest.mark.parametrize("key", [b"account", b"neighbor"], ids=["replaced", "its range is split"])
-def test_a_cached_hash_does_not_hide_damage(tmp_path: Path, key: bytes) -> None:
-    directory = StateDirectory.open(tmp_path / "state")
-    records = directory.records
-    records.set(b"account", b"balance=1" + bytes(200_000))
-    records.seal(1)
-    records.commit()
-    with data_file(directory).open("r+b") as file:
-        file.seek(file.read().index(b"balance=1"))
-        file.write(b"balance=9")
-    records.set(key, bytes(900_000))
-    with pytest.raises(DiskFailure, match="a restart repairs it"):
-        records.seal(2)
-    killed(directory)

@@ -9,11 +9,13 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
+from urllib.request import urlopen
 
 import psutil
 from click.testing import CliRunner, Result
 
 from dwcp_cli.group import dwcp
+from dwcp_runtime.tls.trust import client_context
 from support.wait import until_sync
 
 QUICKSTART = Path(__file__).parents[3] / "examples" / "quickstart.yaml"
@@ -78,6 +80,14 @@ class Local:
     def log(self) -> str:
         return (self.root / "supervisor.log").read_text()
 
+    def metrics(self) -> str:
+        """The metrics of all members."""
+        pages = []
+        for member in self.status()["members"]:
+            with urlopen(f"{member['endpoint']}/metrics", context=client_context()) as page:
+                pages.append(page.read().decode())
+        return "".join(pages)
+
     def pids(self) -> dict[str, int | None]:
         return {member["name"]: member["pid"] for member in self.status()["members"]}
 
@@ -88,6 +98,14 @@ class Local:
     def wait(self, what: str, holds: Callable[[], bool], timeout_s: float = 30.0) -> None:
         """Wait for a condition, and show the cluster's log after a timeout."""
         until_sync(holds, what=lambda: f"{what}\n{self.log()[-3000:]}", timeout_s=timeout_s)
+
+
+def manifest_with(folder: Path, **spec: object) -> Path:
+    """Write the manifest of a cluster with this spec into the folder."""
+    manifest = folder / "cluster.yaml"
+    head = {"apiVersion": "dwcp.dev/v1alpha1", "kind": "DWCPCluster"}
+    manifest.write_text(json.dumps(head | {"metadata": {"name": "demo"}, "spec": spec}))
+    return manifest
 
 
 @contextmanager

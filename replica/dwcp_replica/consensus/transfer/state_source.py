@@ -104,14 +104,15 @@ def build_chunk(state: RangeReader, message: FetchState) -> tuple[StateChunk, in
 def range_records(state: RangeReader, wanted: WantedRange) -> RangeRecords | None:
     """Read a range, and leave out the records that the peer already has.
 
-    Returns None if the range is damaged on this member's disk.
+    Returns None if this member has lost a record that the peer needs. A member that is repairing
+    its state may lack some. It must still answer if it can, because all members may be damaged in
+    the same range.
     """
     range_ = state.table().ranges[wanted.number]
     by_hash = {record_hash(*record): record for record in state.records_in(range_)}
-    hashes = sorted(by_hash)
+    listing = state.listing(range_)
     known = set(hashes_in(wanted.known))
-    listing = b"".join(hashes)
-    if listing_hash(listing) != range_.listing:
+    needed = [hash_ for hash_ in hashes_in(listing) if hash_ not in known]
+    if listing_hash(listing) != range_.listing or not by_hash.keys() >= set(needed):
         return None
-    records = tuple(by_hash[hash_] for hash_ in hashes if hash_ not in known)
-    return RangeRecords(wanted.number, listing, records)
+    return RangeRecords(wanted.number, listing, tuple(by_hash[hash_] for hash_ in needed))

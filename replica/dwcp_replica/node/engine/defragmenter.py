@@ -8,6 +8,7 @@ turn, and calls `begin_copy` when the turn is granted. The defragmenter has thes
 
     Idle       --> Requested   a user has asked the cluster to defragment
     Idle       --> Copying     many pages have been unused for a while, and this member has its turn
+    Idle       --> Copying     the file lacks checksums, and this member has its turn
     Requested  --> Copying     earlier deletions have reached the disk, and this member has its turn
     Requested  --> Idle        a copy would free too little, or there is no room for it
     Copying    --> Idle        the copy has replaced the file, or was abandoned
@@ -25,6 +26,7 @@ from typing import Final
 
 from dwcp_protocol.cluster.volume import MIB, Shares
 from dwcp_replica.durable.faults import DiskFull
+from dwcp_replica.durable.lmdb_file import CHECKSUMS_VERSION
 from dwcp_replica.node.engine.log_compactor import LogCompactor
 from dwcp_replica.node.startup import Recovered
 from dwcp_runtime.progress import PLAIN_LINE_S, Progress, ProgressMeter
@@ -95,6 +97,12 @@ class Defragmenter:
         """True from the start of a copy until `finish_copy` has ended it."""
         return isinstance(self._phase, _Copying)
 
+    @property
+    def _needs_checksums(self) -> bool:
+        """True if the file is from before the cluster version that has checksums."""
+        has_checksums = self._state.records.has_checksums
+        return not has_checksums and self._store.record.version >= CHECKSUMS_VERSION
+
     def note_served(self, request: int) -> None:
         """Note that this member has already served a request, for example before a restart."""
         self.served = max(self.served, request)
@@ -123,6 +131,8 @@ class Defragmenter:
             self.served = request
             self._compactor.compact_soon()
         self._phase = _Idle()
+        if fits and self._needs_checksums:
+            return self._has_waited_enough(is_low=False, is_large=False)
         gain_bytes_min = shares.spare_bytes
         if not is_low:
             gain_bytes_min = max(gain_bytes_min, live_bytes // 2)
@@ -168,7 +178,8 @@ class Defragmenter:
         self._state.begin_copy()
         log_bytes_max = self._compactor.log_bytes + shares.log_growth_bytes
         loop = asyncio.get_running_loop()
-        copy = loop.run_in_executor(self._threads, self._state.copy)
+        work = self._state.copy_with_checksums if self._needs_checksums else self._state.copy
+        copy = loop.run_in_executor(self._threads, work)
         self._logged_s = time.monotonic()
         self._phase = _Copying(copy, log_bytes_max, live_bytes, ProgressMeter(self._logged_s))
 

@@ -1,0 +1,233 @@
+"""A read never returns what the disk has changed, and the next start keeps all intact records."""
+
+from __future__ import annotations
+
+import os
+import resource
+import signal
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+import lmdb
+import pytest
+
+from dwcp_protocol.cluster.state import WantedRange
+from dwcp_replica.consensus.state_ranges import record_hash
+from dwcp_replica.consensus.transfer.state_source import range_records
+from dwcp_replica.durable.faults import DiskFailure
+from dwcp_replica.durable.lmdb_records import LmdbRecords
+from dwcp_replica.durable.state_files import StateDirectory
+from dwcp_replica.store.digest import encode_range
+from dwcp_runtime.progress import Progress
+from support.durable.states import killed
+
+RECORDS = {b"k%06d" % number: b"value %06d" % number for number in range(1200)}
+"""Enough for several pages of the file, and several ranges of the digest."""
+RECORDS[b"large"] = b"balance=1" + bytes(200_000)
+RECORDS[b"long" + bytes(2000) + b"tail"] = b"behind markers"
+both_formats = pytest.mark.parametrize("has_checksums", [True, False])
+
+
+def filled(path: Path, *, has_checksums: bool = True) -> StateDirectory:
+    directory = StateDirectory.open(path, check_s=0, has_checksums=has_checksums)
+    directory.records.update(RECORDS)
+    directory.records.seal(1)
+    directory.records.commit()
+    return directory
+
+
+def change(directory: StateDirectory, old: bytes, new: bytes) -> None:
+    """Change the file under the open state."""
+    with (directory.path / "live/data.mdb").open("r+b") as file:
+        data = file.read()
+        assert old in data
+        os.pwrite(file.fileno(), data.replace(old, new), 0)
+
+
+def lost_records(directory: StateDirectory) -> dict[bytes, bytes]:
+    return dict(RECORDS.items() - set(directory.records.scan(b"")))
+
+
+READS: dict[str, Callable[[LmdbRecords], object]] = {
+    "get": lambda records: records.get(b"k000700"),
+    "scan": lambda records: list(records.scan(b"k000700", b"k000701")),
+    "reverse": lambda records: list(records.scan(b"k000700", b"k000701", reverse=True)),
+    "keys": lambda records: list(records.keys(b"k000700", b"k000701")),
+    "overwrite": lambda records: records.set(b"k000700", b""),
+}
+
+
+@pytest.mark.parametrize("read", READS)
+@pytest.mark.parametrize(
+    "damaged", [b"k000700valuf", b"a000700value", b"z000700value", b"k000701value"]
+)
+def test_a_read_of_a_damaged_record_fails(tmp_path: Path, read: str, damaged: bytes) -> None:
+    with closing(filled(tmp_path)) as directory:
+        errors: list[Exception] = []
+        directory.on_damage = errors.append
+        change(directory, b"k000700value", damaged)
+        with pytest.raises(lmdb.CorruptedError):
+            READS[read](directory.records)
+        assert errors
+
+
+@pytest.mark.parametrize("first_letter", [b"a", b"z"])
+def test_a_damaged_key_hides_no_other_record(tmp_path: Path, first_letter: bytes) -> None:
+    """Each key is damaged in turn, also its copy in an inner page of LMDB's tree."""
+    with closing(filled(tmp_path)) as directory:
+        keys = sorted(RECORDS)[:300]
+        for key in keys[::3]:
+            change(directory, key, first_letter + key[1:])
+            for other in keys:
+                try:
+                    found = list(directory.records.scan(other, other + b"\0"))
+                except lmdb.CorruptedError:
+                    continue
+                assert found == [(other, RECORDS[other])]
+            change(directory, first_letter + key[1:], key)
+
+
+def test_listing_keys_reads_no_large_value(tmp_path: Path) -> None:
+    with closing(filled(tmp_path)) as directory:
+        change(directory, b"balance=1", b"balance=9")
+        assert list(directory.records.keys(b"large", b"largf")) == [b"large"]
+        with pytest.raises(lmdb.CorruptedError):
+            directory.records.get(b"large")
+
+
+@both_formats
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (b"value 000700", b"value 000900"),
+        (b"k000700value", b"z000700value"),
+        (b"balance=1", b"balance=9"),
+        (b"tailbehind", b"failbehind"),
+    ],
+    ids=["value", "key-out-of-order", "large-value", "long-key"],
+)
+def test_the_next_start_lacks_only_the_damaged_record(
+    tmp_path: Path, old: bytes, new: bytes, has_checksums: bool
+) -> None:
+    directory = filled(tmp_path, has_checksums=has_checksums)
+    digest = directory.records.digest()
+    change(directory, old, new)
+    with pytest.raises(DiskFailure, match="a restart repairs it"):
+        directory.check(60.0)
+    reports: list[Progress] = []
+    reopened = StateDirectory.open(killed(directory), check_s=0, on_progress=reports.append)
+    with closing(reopened):
+        records = reopened.records
+        assert reopened.was_damaged
+        assert reports
+        assert records.has_checksums == has_checksums
+        assert records.target is not None
+        assert records.digest() != digest, "a transfer finds the difference"
+        lost = lost_records(reopened)
+        assert len(lost) == 1
+        records.update(dict.fromkeys(dict(records.scan(b"")).keys() - RECORDS.keys()) | lost)
+        assert records.digest() == digest
+
+
+@pytest.mark.parametrize("node", ["range", "listing", "name"])
+def test_a_damaged_digest_is_computed_again(tmp_path: Path, node: str) -> None:
+    directory = filled(tmp_path)
+    table = directory.records.ranges().table()
+    old = {
+        "range": encode_range(table.ranges[1]),
+        "listing": record_hash(b"k000700", b"value 000700"),
+        "name": b"range/" + table.ranges[1].low,
+    }[node]
+    change(directory, old, bytes([old[0] ^ 0x20]) + old[1:])
+    with closing(StateDirectory.open(killed(directory), check_s=60)) as reopened:
+        assert reopened.was_damaged
+        assert reopened.records.digest() == table.digest
+        assert not lost_records(reopened)
+
+
+def test_members_that_are_damaged_in_one_range_can_repair_each_other(tmp_path: Path) -> None:
+    members = []
+    for number in (700, 701):
+        directory = filled(tmp_path / str(number))
+        change(directory, b"value %06d" % number, b"VALUE %06d" % number)
+        members.append(StateDirectory.open(killed(directory), check_s=60))
+    for receiver, source in (members, members[::-1]):
+        assert source.intact_part is not None
+        ranges = source.intact_part.table().ranges
+        number = max(at for at, range_ in enumerate(ranges) if range_.low <= b"k000700")
+        known = receiver.records.ranges().listing(ranges[number])
+        part = range_records(source.intact_part, WantedRange(number, known))
+        assert part is not None
+        assert dict(part.records) == lost_records(receiver)
+        assert range_records(source.intact_part, WantedRange(number, b"")) is None
+    for member in members:
+        member.close()
+
+
+@contextmanager
+def files_limited_to(size_bytes: int) -> Iterator[None]:
+    before = resource.getrlimit(resource.RLIMIT_FSIZE)
+    handler = signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (size_bytes, before[1]))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, before)
+        signal.signal(signal.SIGXFSZ, handler)
+
+
+def test_without_room_for_a_repair_the_whole_state_is_fetched(tmp_path: Path) -> None:
+    directory = filled(tmp_path)
+    change(directory, b"value 000700", b"value 000900")
+    killed(directory)
+    with files_limited_to(200_000):
+        reopened = StateDirectory.open(tmp_path, check_s=60)
+    with closing(reopened):
+        assert reopened.was_damaged
+        assert lost_records(reopened) == RECORDS
+
+
+@pytest.mark.parametrize(
+    ("old", "key"),
+    [
+        (b"value 000700", b"k000700"),
+        (b"value 000700", b"k000701"),
+        (b"balance=1", b"large"),
+        (b"balance=1", b"larger"),
+        (record_hash(b"k000700", b"value 000700"), b"k000701"),
+    ],
+    ids=["replaced", "split", "cached-hash-replaced", "cached-hash-split", "listing"],
+)
+def test_without_checksums_damage_still_does_not_reach_the_digest(
+    tmp_path: Path, old: bytes, key: bytes
+) -> None:
+    directory = filled(tmp_path, has_checksums=False)
+    change(directory, old, bytes(len(old)))
+    directory.records.set(key, bytes(900_000))
+    with pytest.raises(lmdb.CorruptedError):
+        directory.records.seal(2)
+    with closing(StateDirectory.open(killed(directory), check_s=0)) as reopened:
+        assert reopened.was_damaged
+
+
+def test_a_copy_adds_checksums(tmp_path: Path) -> None:
+    directory = filled(tmp_path, has_checksums=False)
+    digest = directory.records.digest()
+    directory.begin_copy()
+    directory.copy_with_checksums()
+    assert directory.end_copy()
+    assert directory.records.has_checksums
+    with closing(StateDirectory.open(killed(directory), check_s=60)) as reopened:
+        assert not reopened.was_damaged
+        assert reopened.records.has_checksums
+        assert reopened.records.digest() == digest
+        assert not lost_records(reopened)
+
+
+def test_a_damaged_record_gets_no_checksum(tmp_path: Path) -> None:
+    with closing(filled(tmp_path, has_checksums=False)) as directory:
+        change(directory, b"value 000700", b"value 000900")
+        directory.begin_copy()
+        with pytest.raises(DiskFailure, match="a restart repairs it"):
+            directory.copy_with_checksums()
