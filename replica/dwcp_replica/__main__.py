@@ -193,6 +193,7 @@ async def _run_process(config: NodeConfig) -> int:
     asyncio.get_running_loop().set_exception_handler(on_loop_error)
     process = ReplicaProcess(config)
     watchdog = Watchdog(config.data, lambda: process.running.store if process.running else None)
+    process.long_work = watchdog.long_work
     watching = asyncio.create_task(watchdog.run())
     try:
         return await process.run()

@@ -20,20 +20,17 @@ from pathlib import Path
 from typing import Any, Final, Protocol, TypeVar
 
 import click
-from msgspec.structs import replace
 
 from dwcp import errors
 from dwcp.client import Client, client_of
-from dwcp.driver.driver import driver_of
 from dwcp.kv.results import DeleteResult, Header, PutResult, RangeResult, TxnResult
 from dwcp.kv.rights import rights_text
 from dwcp_cli.common.exit_codes import EXIT_NO_ANSWER, EXIT_NO_CLUSTER, EXIT_REFUSED, fail
 from dwcp_cli.common.interrupt import if_interrupted
 from dwcp_cli.common.options import SOURCE, WithNegativeNumbers, stacked, timeout_option
 from dwcp_cli.common.output import RESULT, output_format, show, show_list
-from dwcp_cli.common.progress import progress
 from dwcp_protocol.keys import prefix_end
-from dwcp_protocol.messages.operations import KeyValue, PageRequest, PageResponse
+from dwcp_protocol.messages.operations import KeyValue
 from dwcp_protocol.messages.reasons import Reason
 from dwcp_runtime.files.atomic import replacing
 from dwcp_runtime.files.client_directory import ClientFiles, read_directory
@@ -45,8 +42,6 @@ EXIT_HELP: Final = (
 )
 MAY_BE_EXECUTED: Final = "The request may have been executed: read the key before you repeat it."
 RECEIPT_RESERVE_BYTES: Final = 64 * 1024
-PREPARED_PAGE_BYTES: Final = 256 * 1024
-"""A page of keys with this size makes a member read at most 4 MiB of values."""
 
 _T = TypeVar("_T")
 _Written = TypeVar("_Written", bound=PutResult | DeleteResult | TxnResult | Header)
@@ -210,8 +205,6 @@ def delete(key: str | None, *, prefix: bool, all_keys: bool, prev_kv: bool, **co
     low, high = interval(key or "", prefix=prefix or all_keys)
 
     async def run(client: Client, *, receipt: bool = False) -> DeleteResult:
-        if high:
-            await prepare_delete(client, low, high)
         return await client.delete(low, high, prev_kv=prev_kv, receipt=receipt)
 
     result = write(run, **common)
@@ -232,25 +225,6 @@ def compact(revision: int, *, source: Source, timeout_s: float) -> None:
     """
     header = with_client(source, timeout_s, lambda client: client.compact(revision))
     print_result(header, {"compact_revision": revision}, f"compacted revision {revision}")
-
-
-async def prepare_delete(client: Client, low: bytes, high: bytes) -> None:
-    """Make all members read a large range in short steps, so that it is in their caches.
-
-    A delete lists its keys in one step, while all other requests wait. LMDB touches each large
-    value for that, which takes one disk read per key unless the value is cached.
-    """
-    driver = driver_of(client)
-    request = PageRequest(low, high, keys_only=True, size_bytes=PREPARED_PAGE_BYTES)
-    count = 0
-    # A client may have the right to delete these keys without the right to read them.
-    with suppress(errors.Refused), progress(lambda: f"preparing to delete, {count:,} keys"):
-        _, page = await driver.ask(request, PageResponse)
-        while page.next_key:
-            count += page.length
-            # A plain read reaches only some members. With a receipt, it goes through the log.
-            request = replace(request, key=page.next_key)
-            _, page = await driver.ask(request, PageResponse, receipt=True)
 
 
 def interval(key: str, *, prefix: bool) -> tuple[bytes, bytes]:

@@ -3,14 +3,19 @@
 The reconcile loop decides when a member starts or stops. This module starts and stops the process.
 It also tells the loop whether the process is running, why it exited, and how often it has failed in
 a row. plan/backoff.py uses the number of failures to compute the delay before the next start.
+
+A member that hangs is killed, as by a liveness probe. The loop then starts it again.
 """
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
+
+import aiohttp
 
 from dwcp_operator.local import ports
 from dwcp_operator.local.layout import Layout, MemberPorts
@@ -23,13 +28,21 @@ from dwcp_operator.plan.backoff import (
     machine_cause,
     stuck_cause,
 )
-from dwcp_operator.plan.observation import Cause
+from dwcp_operator.plan.observation import Cause, CauseReason
 from dwcp_runtime.logs.json_log import readable
+from dwcp_runtime.net.addresses import inside_url
+from dwcp_runtime.net.http import open_session
+from dwcp_runtime.server.probe_settings import (
+    LIVENESS_FAILURES_MAX,
+    LIVENESS_PERIOD_S,
+    LIVENESS_TIMEOUT_S,
+)
 
 STEADY_S: Final = 30.0
 """A member's restart backoff is reset after it has been ready for this long."""
 STOP_S_MAX: Final = 7.0
 """How long a member may take to stop before it is killed."""
+_HUNG: Final = Cause(CauseReason.HUNG, "it has not answered for a minute, and is restarted")
 
 
 @dataclass(slots=True)
@@ -44,7 +57,8 @@ class Run:
     ready_since: float | None = None
     stop_asked_at: float | None = None
     cause: Cause | None = None
-    """The reason for the last exit, if the member's log gives one."""
+    """The reason for the last exit, if it is known."""
+    unanswered_probes: int = 0
 
 
 class MemberProcesses:
@@ -76,7 +90,8 @@ class MemberProcesses:
         if run.process is not None and not run.process.running():
             code = run.process.exit_code
             attempts = run.attempts if run.stop_asked_at is not None else run.attempts + 1
-            run = Run(attempts=attempts, last_exit=code, stopped_at=now)
+            cause = _HUNG if run.unanswered_probes >= LIVENESS_FAILURES_MAX else None
+            run = Run(attempts=attempts, last_exit=code, stopped_at=now, cause=cause)
             self._runs[name] = run
             self._emit(f"{name} stopped ({_describe(code)})")
             if code == EXIT_MACHINE:
@@ -94,6 +109,26 @@ class MemberProcesses:
                 for line in last_lines(self._layout.log(name), 3):
                     self._emit(f"{name} said: {readable(line)[:400]}")
         return run
+
+    async def kill_hung_members(self, members: Callable[[], Iterable[MemberPorts]]) -> None:
+        """Probe the running members until cancelled, and kill those that stay silent."""
+        async with open_session() as http:
+            while True:
+                probes = [self._probe(http, member) for member in members()]
+                await asyncio.gather(asyncio.sleep(LIVENESS_PERIOD_S), *probes)
+
+    async def _probe(self, http: aiohttp.ClientSession, member: MemberPorts) -> None:
+        run = self._runs.get(member.name)
+        if run is None or run.process is None:
+            return
+        # Count probes instead of time, so that a computer that has slept restarts nobody.
+        if not await _is_silent(http, inside_url(member.client_url)):
+            run.unanswered_probes = 0
+            return
+        run.unanswered_probes += 1
+        if run.unanswered_probes == LIVENESS_FAILURES_MAX:
+            self._emit(f"Warning: {member.name} hangs: {_HUNG.text}")
+            kill(run.process.process)
 
     def note_ready(self, name: str, *, ready: bool) -> None:
         """Record whether a member is ready, and reset its backoff after `STEADY_S`."""
@@ -155,6 +190,16 @@ class MemberProcesses:
         for name in list(self._runs):
             self.stop(name)
         return sorted(self.pids())
+
+
+async def _is_silent(http: aiohttp.ClientSession, url: str) -> bool:
+    try:
+        async with asyncio.timeout(LIVENESS_TIMEOUT_S), http.get(f"{url}/healthz", ssl=False):
+            return False
+    except TimeoutError:
+        return True
+    except (aiohttp.ClientError, OSError):
+        return False  # it is starting or stopping, or the problem is our own
 
 
 def _describe(code: int | None) -> str:

@@ -254,6 +254,11 @@ class LocalPlatform:
         self._members = members
         self._joining = joining
 
+    @property
+    def own_members(self) -> Sequence[MemberPorts]:
+        """The replicas that this supervisor runs."""
+        return self._file.members
+
     def _ports(self, name: str) -> MemberPorts | None:
         replicas = (*self._file.members, *self._file.stopped)
         return next((replica for replica in replicas if replica.name == name), None)

@@ -91,6 +91,9 @@ class Supervisor:
     async def _supervise(self) -> None:
         file = open_layout(self._layout.root).file
         replace_file(self._layout.supervisor_file, msgspec.json.encode(self._ours))
+        probing = asyncio.create_task(
+            self._processes.kill_hung_members(lambda: self._platform.own_members)
+        )
         try:
             self._processes.adopt(member.name for member in file.members)
             while not self._stop.is_set():
@@ -103,6 +106,8 @@ class Supervisor:
                     await self._after_failure(error)
             await self._stop_members()
         finally:
+            probing.cancel()
+            await asyncio.wait([probing])
             await self._metrics_server.close()
             self._layout.supervisor_file.unlink(missing_ok=True)
 

@@ -92,6 +92,7 @@ class CauseReason(StrEnum):
     CONTAINER = "ContainerCannotStart"
     MACHINE = "MachineRefused"
     STUCK = "ExecutionStuck"
+    HUNG = "ProcessHung"
 
 
 @dataclass(frozen=True, slots=True)

@@ -115,7 +115,15 @@ def _unreachable(members: list[MemberObserved]) -> str:
     names = ", ".join(with_node(member) for member in members if not member.answers)
     if not names:
         return ""
-    return "; ".join((f"unreachable: {names}", *volume_advice(members)))
+    parts = [f"unreachable: {names}", *volume_advice(members)]
+    if any(map(_may_hang, members)):
+        parts.append("a process that hangs is restarted after a minute")
+    return "; ".join(parts)
+
+
+def _may_hang(member: MemberObserved) -> bool:
+    has_node = member.node_state in (None, NodeState.READY)
+    return member.running and has_node and not member.answers and member.cause is None
 
 
 def _fault(seen: Situation) -> Problem | None:

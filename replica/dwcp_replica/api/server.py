@@ -7,6 +7,7 @@ sets up a new replica through it. A second, optional port serves only /metrics.
 from __future__ import annotations
 
 import asyncio
+import socket
 import ssl
 from typing import Final
 
@@ -103,9 +104,11 @@ class ApiServer:
                 raise RequestError(403, "permission", message)
         return await handler(request)
 
-    async def start(self, host: str, port: int, context: ssl.SSLContext) -> None:
-        """Listen with TLS. Raises OSError when the address is taken."""
+    async def start(self, host: str, port: int, context: ssl.SSLContext) -> list[socket.socket]:
+        """Listen with TLS, and return the sockets. Raises OSError when the address is taken."""
         await self._port.start(host, port, context)
+        assert self._port.listener is not None, "it has started"
+        return self._port.listener.sockets
 
     async def disconnect_clients(self) -> None:
         """Close every client's connection."""

@@ -20,7 +20,7 @@ import logging
 import os
 import signal
 import ssl
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from datetime import UTC, datetime
 from functools import partial
@@ -75,6 +75,7 @@ from dwcp_replica.node.documents.document_thread import DocumentThread
 from dwcp_replica.node.genesis import MemberGenesis
 from dwcp_replica.node.results_file import ResultsFile
 from dwcp_replica.node.running_replica import RunningReplica
+from dwcp_replica.node.stand_in import standing_in
 from dwcp_replica.node.startup import Recovered, recover
 from dwcp_replica.node.supervisor import TaskSupervisor, leaves
 from dwcp_replica.store.failed_steps import MachineError
@@ -125,6 +126,8 @@ class ReplicaProcess:
         self.started_at = datetime.now(UTC)
         self.running: RunningReplica | None = None
         self.refusal: str | None = None
+        self.long_work: Callable[[], str | None] = lambda: None
+        """Describes the work that blocks the event loop, if that work advances."""
         self._directory: DataDirectory | None = None
         self._watch: DirectoryWatch | None = None
         self._opened = ExitStack()
@@ -186,13 +189,15 @@ class ReplicaProcess:
             if code is not None:
                 return code
         listen = self.config.client_listen
-        await self._api.start(listen.host, listen.port, self._client_context())
+        context = self._client_context()
+        sockets = await self._api.start(listen.host, listen.port, context)
         try:
             metrics_listen = self.config.metrics_listen
             if metrics_listen is not None:
                 await self._api.metrics_port.start(metrics_listen.host, metrics_listen.port, None)
             _log.info("listening", extra={"phase": self.phase, "port": listen.port})
-            code = await self._serve(tasks)
+            with standing_in(sockets, context, self.long_work):
+                code = await self._serve(tasks)
             await self._api.kubelet.wait_for_gap()
             return code
         finally:

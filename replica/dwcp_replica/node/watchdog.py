@@ -15,14 +15,19 @@ them from an endless loop.
 
 The entry may just be slow, like a large data migration. So before it exits, the process writes the
 entry's index to a *note* file in the volume. After the restart, that entry has no time limit.
+
+Other hangs are noticed from outside, because the member no longer answers `/healthz`. While the
+watchdog lets long work go on, stand_in.py answers in the loop's place.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 import signal
+import time
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
@@ -38,6 +43,8 @@ READS_MAX: Final = 100_000_000
 """After this many reads in one entry, we assume that it reads the same records over and over."""
 POSTPONE_EVERY_S: Final = 1.0
 STACK_FRAMES_MAX: Final = 30
+LONG_WORK_S: Final = 5.0
+"""Until the loop has been blocked for this long, callers simply wait for it."""
 
 _log = logging.getLogger(__name__)
 
@@ -53,6 +60,16 @@ class Watchdog:
         self._first_read_count = 0
         self._last_read_count = 0
         self._excused_upto = 0
+        self._loop_ran_s = time.monotonic()
+        self._work_seen_s = -math.inf
+        self._work = ""
+
+    def long_work(self) -> str | None:
+        """Describe the work that blocks the event loop, if it may go on. Can run in any thread."""
+        is_long = self._work_seen_s - self._loop_ran_s >= LONG_WORK_S
+        # The handler cannot run while a call into C hangs, for example on a dead disk.
+        is_recent = time.monotonic() - self._work_seen_s < STUCK_S
+        return self._work if is_long and is_recent else None
 
     async def run(self) -> None:
         """Postpone the alarm until cancelled. Must run on the main thread."""
@@ -65,6 +82,7 @@ class Watchdog:
         try:
             while True:
                 self._rings = 0
+                self._loop_ran_s = time.monotonic()
                 signal.setitimer(signal.ITIMER_REAL, 2 * POSTPONE_EVERY_S, 1.0)
                 await asyncio.sleep(POSTPONE_EVERY_S)
         finally:
@@ -72,10 +90,16 @@ class Watchdog:
 
     def _ring(self, _number: int, frame: FrameType | None) -> None:
         store = self._current_store()
-        if store is None or not store.in_entry:
+        if store is None:
             return
         index = store.applied_index
         read_count = store.storage.read_count
+        if store.in_entry or read_count > self._last_read_count:
+            self._work = f"busy with entry {index}" if store.in_entry else "busy reading its state"
+            self._work_seen_s = time.monotonic()
+        if not store.in_entry:
+            self._last_read_count = read_count
+            return
         # Restart the count for each entry, so that a series of slow entries does not look stuck.
         if index != self._ringing_index:
             self._ringing_index = index

@@ -728,7 +728,7 @@ class Listener:
         files = system.raise_file_limit(_FILES_MAX)
         self.strangers = Pool(strangers or STRANGERS, files // 8, on_evict)
         self.trusted = Pool(trusted, files // 2, on_evict)
-        self._sockets: list[socket.socket] = []
+        self.sockets: list[socket.socket] = []
         self._loop = asyncio.get_running_loop()
 
     async def start(self, host: str, port: int, *, shared: bool = False) -> int:
@@ -742,18 +742,18 @@ class Listener:
         bound = await self._loop.create_server(
             asyncio.Protocol, host, port, reuse_port=shared, start_serving=False
         )
-        self._sockets = [
+        self.sockets = [
             socket.socket(fileno=os.dup(original.fileno())) for original in bound.sockets
         ]
         bound.close()
-        for listening in self._sockets:
+        for listening in self.sockets:
             listening.setblocking(False)  # noqa: FBT003 the library's signature
             listening.listen(STRANGERS.connections)
             self._watch(listening)
-        return int(self._sockets[0].getsockname()[1])
+        return int(self.sockets[0].getsockname()[1])
 
     def _watch(self, listening: socket.socket) -> None:
-        if listening in self._sockets:
+        if listening in self.sockets:
             self._loop.add_reader(listening.fileno(), self._accept, listening)
 
     def _accept(self, listening: socket.socket) -> None:
@@ -778,8 +778,8 @@ class Listener:
 
     def stop(self) -> None:
         """Accept no more connections."""
-        while self._sockets:
-            listening = self._sockets.pop()
+        while self.sockets:
+            listening = self.sockets.pop()
             self._loop.remove_reader(listening.fileno())
             listening.close()
 

@@ -6,6 +6,10 @@ QUERY: Final = "kubelet"
 """The query parameter of /readyz that marks a kubelet's probe."""
 PERIOD_S: Final = 5
 """The time between two readiness probes."""
+LIVENESS_PERIOD_S: Final = 10
+LIVENESS_TIMEOUT_S: Final = 5
+LIVENESS_FAILURES_MAX: Final = 6
+"""A server is restarted when this many liveness probes in a row have failed."""
 WAIT_S_MAX: Final = 3600
 """How long the startup probe waits for a server to become ready.
 

@@ -12,7 +12,7 @@ import pytest
 
 from dwcp import DWCPError, SyncClient
 from dwcp_maintenance.admin.directory import load_genesis
-from dwcp_replica.node.watchdog import STUCK_S
+from dwcp_runtime.server.probe_settings import LIVENESS_FAILURES_MAX, LIVENESS_PERIOD_S
 from support.cli.local import Local, local_cluster
 from support.store import unsteady
 
@@ -130,8 +130,11 @@ def test_a_stuck_command_is_named_with_its_stack(tmp_path: Path, spec: str, payl
 
 
 def test_a_command_that_is_only_slow_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("DWCP_TEST_SLEEP_S", str(STUCK_S + 4))
+    """It takes longer than a silent member may live."""
+    monkeypatch.setenv("DWCP_TEST_SLEEP_S", str(LIVENESS_PERIOD_S * (LIVENESS_FAILURES_MAX + 2)))
     with running(tmp_path, "mode: Internet") as local:
-        assert command(local, b"sleep", 120_000) == b"2"
+        assert command(local, b"sleep", 200_000) == b"2"
         assert "exit code 71" in local.log()
+        assert "busy with entry" in local.log()
+        assert "hangs:" not in local.log()
         local.wait("health", lambda: local.status()["summary"] == "Healthy", 90)

@@ -12,7 +12,7 @@ from dwcp_protocol.cluster.log import Batch
 from dwcp_protocol.machine import Moment
 from dwcp_protocol.messages.operations import DeleteRangeRequest, DeleteRangeResponse, PutRequest
 from dwcp_replica.durable.lmdb_records import LmdbRecords
-from dwcp_replica.node.watchdog import READS_MAX, STUCK_S, Watchdog
+from dwcp_replica.node.watchdog import LONG_WORK_S, READS_MAX, STUCK_S, Watchdog
 from dwcp_replica.store.store import Store
 from support.store.driver import GENESIS, NOW_MS, envelope, open_envelope, results_of
 from support.store.failing import Log
@@ -35,6 +35,21 @@ def test_slow_entries_in_a_row_are_not_stuck(
     assert "execution-stuck" not in caplog.messages
     execute(STUCK_S)
     assert "execution-stuck" in caplog.messages
+
+
+def test_only_work_that_advances_is_answered_for(tmp_path: Path) -> None:
+    log = Log()
+    watchdog = Watchdog(tmp_path / "missing", lambda: log.store)
+    watchdog._loop_ran_s -= LONG_WORK_S  # noqa: SLF001 - as if the loop were blocked since then
+    log.records.read_count = 0
+    ring(watchdog)
+    assert watchdog.long_work() is None
+    log.records.read_count += 1
+    ring(watchdog)
+    assert watchdog.long_work() == "busy reading its state"
+    log.store.in_entry = True
+    ring(watchdog)
+    assert watchdog.long_work() == f"busy with entry {log.store.applied_index}"
 
 
 def ring(watchdog: Watchdog) -> None:

@@ -28,7 +28,14 @@ from dwcp_operator.kube.objects.secrets import CERTIFICATE, PRIVATE_KEY, TOKEN
 from dwcp_operator.kube.objects.site import Exposure, is_local
 from dwcp_operator.resource.pods import PodTemplate, tracing_variables
 from dwcp_operator.resource.template import with_overrides
-from dwcp_runtime.server.probe_settings import PERIOD_S, QUERY, WAIT_S_MAX
+from dwcp_runtime.server.probe_settings import (
+    LIVENESS_FAILURES_MAX,
+    LIVENESS_PERIOD_S,
+    LIVENESS_TIMEOUT_S,
+    PERIOD_S,
+    QUERY,
+    WAIT_S_MAX,
+)
 
 USER: Final = 65532
 GRACE_PERIOD_S: Final = 15
@@ -220,9 +227,7 @@ def _container(
         "env": [*environment({"DWCP_STAY_ON_REFUSAL": "1", **tracing}), *_copy_checks()],
         "ports": [{"name": name, "containerPort": port} for name, port in ports.items()],
         "resources": with_defaults(template.resources, MEMBER_REQUESTS),
-        # A large delete can block all members for minutes, and would begin again after a restart.
-        # The member's own watchdog ends an entry that does not advance.
-        **probes(client_port_name, CLIENT_PORT, "/healthz", tls=True, blocked_s_max=WAIT_S_MAX),
+        **probes(client_port_name, CLIENT_PORT, "/healthz", tls=True),
     }
 
 
@@ -306,23 +311,20 @@ def anti_affinity(selector: Object) -> Object:
     return {"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": preferred}}
 
 
-def probes(
-    port_name: str, port: int, live_path: str, *, tls: bool = False, blocked_s_max: int = 60
-) -> Object:
+def probes(port_name: str, port: int, live_path: str, *, tls: bool = False) -> Object:
     """The three probes of a server that answers /readyz and `live_path`.
 
     No probe fails during a normal start or stop.
     """
     where = {"port": port_name, "scheme": "HTTPS" if tls else "HTTP"}
     ready_path = f"/readyz?{QUERY}=1"
-    live_period_s = 10
     return {
         "startupProbe": startup(f"{'https' if tls else 'http'}://localhost:{port}{ready_path}"),
         "livenessProbe": {
             "httpGet": {"path": live_path, **where},
-            "periodSeconds": live_period_s,
-            "timeoutSeconds": 5,
-            "failureThreshold": blocked_s_max // live_period_s,
+            "periodSeconds": LIVENESS_PERIOD_S,
+            "timeoutSeconds": LIVENESS_TIMEOUT_S,
+            "failureThreshold": LIVENESS_FAILURES_MAX,
         },
         "readinessProbe": {
             "httpGet": {"path": ready_path, **where},

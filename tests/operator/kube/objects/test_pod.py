@@ -75,9 +75,9 @@ def test_liveness_probes_healthz_and_readiness_probes_readyz() -> None:
     assert replica["readinessProbe"]["httpGet"]["port"] in ports
 
 
-def test_the_liveness_probe_outlasts_a_large_delete() -> None:
+def test_a_hung_member_is_restarted_after_a_minute() -> None:
     probe = container(pod_of())["livenessProbe"]
-    assert probe["periodSeconds"] * probe["failureThreshold"] >= 3600
+    assert probe["periodSeconds"] * probe["failureThreshold"] == 60
 
 
 def test_the_pod_has_a_name_in_dns_and_its_own_volume() -> None:

@@ -1,0 +1,81 @@
+"""Answers on the client port while long work blocks the event loop.
+
+Kubernetes and the supervisor restart a member that does not answer `/healthz` for a minute. But a
+large delete from a slow disk can block the loop for longer, and would begin again after a restart.
+All members execute the same delete, so the cluster would never get past it.
+
+So while the watchdog sees the work advance, a thread accepts the port's new connections. It answers
+`/healthz`, and tells all other callers what the member is doing. It touches none of the member's
+state. If the process is frozen, or the work no longer advances, the thread does not answer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Final
+
+from aiohttp import web
+
+from dwcp_runtime.server.http_server import runner_of
+from dwcp_runtime.server.listener import STRANGERS
+
+IDLE_POLL_S: Final = 1.0
+BUSY_POLL_S: Final = 0.05
+
+
+@contextmanager
+def standing_in(
+    sockets: Sequence[socket.socket], context: ssl.SSLContext, long_work: Callable[[], str | None]
+) -> Iterator[None]:
+    """Answer on these listening sockets whenever `long_work` returns a description."""
+    is_over = threading.Event()
+
+    def current_work() -> str | None:
+        return None if is_over.is_set() else long_work()
+
+    def run() -> None:
+        while not is_over.wait(IDLE_POLL_S):
+            if current_work() is not None:
+                asyncio.run(_serve(sockets, context, current_work))
+
+    thread = threading.Thread(target=run, name="stand-in", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        is_over.set()
+        thread.join()
+
+
+async def _serve(
+    sockets: Sequence[socket.socket], context: ssl.SSLContext, long_work: Callable[[], str | None]
+) -> None:
+    async def answer(request: web.Request) -> web.Response:
+        if request.path == "/healthz":
+            response = web.json_response({"status": "ok"})
+        else:
+            work = long_work() or "try again"
+            # The fields of an error, and those of /readyz.
+            body = {"error": "not-running", "message": work, "status": "not-ready", "reason": work}
+            response = web.json_response(body, status=503)
+        response.force_close()
+        return response
+
+    app = web.Application()
+    app.router.add_route("*", "/{path:.*}", answer)
+    runner = runner_of(app, BUSY_POLL_S)
+    await runner.setup()
+    try:
+        for listening in sockets:
+            await web.SockSite(
+                runner, listening.dup(), ssl_context=context, backlog=STRANGERS.connections
+            ).start()
+        while long_work() is not None:  # noqa: ASYNC110 - a signal handler cannot set an event
+            await asyncio.sleep(BUSY_POLL_S)
+    finally:
+        await runner.cleanup()
