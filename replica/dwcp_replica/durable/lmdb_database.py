@@ -1,13 +1,13 @@
 """The two formats of an LMDB database: with a checksum in each entry, and without.
 
 LMDB has no checksums. A member that read a flipped bit would sign a false answer, and clients would
-take it for a liar. So each entry of a state record ends with a CRC-32, which every read checks:
+take it for a liar. So each entry ends with a CRC-32 of its key and content. Every read checks it:
 
-    small value    key -> value, CRC of (key, value)
-    large value    key -> CRC of the value, inverted CRC of (key, that CRC)
+    small value    key -> value, 00, CRC
+    large value    key -> 01, CRC
 
-A large value itself is in a second database. A walk that wants only the keys can therefore check
-them without reading any large value.
+A large value itself is in a second database, in the form of a small one. A walk that wants only the
+keys can therefore check them without reading any large value.
 
 A damaged key does not only hide its own record. It also misleads LMDB's binary search for other
 keys. Such a search always ends next to the damaged key, or between two keys that do not enclose the
@@ -19,39 +19,36 @@ The regular comparison with the state's hashes finds that (state_files.py).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import partial
-from itertools import islice
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, islice
 from operator import itemgetter
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 import lmdb
 from zlib_ng.zlib_ng import crc32
 
 SMALL_BYTES_MAX: Final = 2000
 """The size of a key and its value. For more, LMDB would move the value to a page of its own."""
+_SMALL: Final = b"\0"
+_LARGE: Final = b"\1"
 _CRC_BYTES: Final = 4
-_ALL_BITS: Final = 0xFFFFFFFF
-_SMALL: Final = 0x2144DF1C
-"""The CRC of any data that is followed by its own CRC."""
-_LARGE: Final = _ALL_BITS
-"""The CRC of any data that is followed by its own inverted CRC."""
-_MISMATCH: Final = "a record does not match its checksum"
+_TRAILER_BYTES: Final = 1 + _CRC_BYTES
+_RESIDUE: Final = 0x2144DF1C
+"""The CRC of any data that is followed by its own CRC.
+
+Each entry's CRC also starts from this number. So one call can check any number of joined entries.
+"""
 _RUN_ENTRIES_MIN: Final = 2
 _RUN_ENTRIES_MAX: Final = 128
-_without_crc: Final = itemgetter(slice(-_CRC_BYTES))
+_content: Final = itemgetter(slice(-_TRAILER_BYTES))
 
 Transaction: TypeAlias = "lmdb.Transaction[Any]"
 """An LMDB transaction. We never pass `buffers=True`, so reads return `bytes`."""
-Value: TypeAlias = bytes | Callable[[], bytes]
-"""A value, or a function that reads it. The function works only until the walk advances."""
-Runs: TypeAlias = Iterator[tuple[Sequence[bytes], Iterable[Value]]]
-"""Consecutive keys, several at a time, and their values."""
+Runs: TypeAlias = Iterator[tuple[Sequence[bytes], Sequence[bytes | None]]]
+"""Consecutive keys, several at a time, and their values. None is a value that was not read.
 
-
-def bytes_of(value: Value) -> bytes:
-    """Read a value, if the walk has not read it yet."""
-    return value if isinstance(value, bytes) else value()
+Working on whole runs avoids loops in Python, and so pays for the checksums.
+"""
 
 
 class PlainDatabase:
@@ -68,14 +65,35 @@ class PlainDatabase:
     def walk(self, read: Transaction, start: bytes, end: bytes, *, reverse: bool) -> Runs:
         """Iterate over the keys in [start, end)."""
         with read.cursor(db=self._entries) as cursor:
-            for key in _keys_from(cursor, end if reverse else start, reverse=reverse):
-                if not start <= key < end:
+            for run in _in_runs(_keys_from(cursor, end if reverse else start, reverse=reverse)):
+                keys = [key for key in run if start <= key < end]
+                if keys:
+                    yield keys, [None] * len(keys)
+                if len(keys) < len(run):
                     return
-                yield [key], [cursor.value]
 
     def salvage(self, read: Transaction, start: bytes, end: bytes, *, reverse: bool) -> Runs:
-        """Like `walk`, but leave out the entries that are known to be damaged."""
-        return self.walk(read, start, end, reverse=reverse)
+        """Like `walk`, but read all values, and leave out the entries that show damage."""
+        with read.cursor(db=self._entries) as cursor:
+            for key in _keys_from(cursor, end if reverse else start, reverse=reverse):
+                entry = cursor.value()
+                try:
+                    value = self._value(read, key, entry)
+                except lmdb.CorruptedError:
+                    continue
+                if not start <= key < end:
+                    return
+                yield [key], [value]
+
+    def value_of(self, read: Transaction, key: bytes) -> bytes:
+        """Read a value that `walk` has left out."""
+        value = self.get(read, key)
+        if value is None:
+            raise lmdb.CorruptedError("the keys are out of order")
+        return value
+
+    def _value(self, _read: Transaction, _key: bytes, entry: bytes, /) -> bytes:
+        return entry
 
     def put(self, write: Transaction, items: Iterable[tuple[bytes, bytes]]) -> None:
         """Set keys to values. It is fastest if the keys are sorted."""
@@ -96,110 +114,86 @@ class PlainDatabase:
         return _pages(read.stat(self._entries))
 
 
+class _Gap(NamedTuple):
+    """Two checked keys, between which a transaction has no other. None is the database's end."""
+
+    read: Transaction
+    before: bytes
+    after: bytes | None
+
+
 class CheckedDatabase(PlainDatabase):
     """A database with checksums. A read that meets damage raises lmdb.CorruptedError."""
 
     def __init__(self, env: lmdb.Environment, name: bytes) -> None:
         super().__init__(env, name)
         self._large = env.open_db(name + b"-large")
+        self._gaps: dict[bytes, _Gap] = {}
+        """Where the last missing key was, by its first byte. The next one is often nearby."""
 
     def get(self, read: Transaction, key: bytes) -> bytes | None:
         """Return the value of a key, or None."""
-        entry: bytes | None = read.get(key, None, self._entries)
-        if entry is None:
-            with read.cursor(db=self._entries) as cursor:
-                self._seek(cursor, key)
+        gap = self._gaps.get(key[:1])
+        if gap and gap.read is read and gap.before < key and (gap.after is None or key < gap.after):
             return None
-        return bytes_of(self._value(read, key, entry, _check(key, entry)))
+        entry: bytes | None = read.get(key, None, self._entries)
+        if entry is not None:
+            return self._value(read, key, entry)
+        with read.cursor(db=self._entries) as cursor:
+            gap = _Gap(read, *_seek(cursor, key))
+        if gap.after == key:
+            raise lmdb.CorruptedError("a search has missed a key")
+        self._gaps[key[:1]] = gap
+        return None
 
     def walk(self, read: Transaction, start: bytes, end: bytes, *, reverse: bool) -> Runs:
         """Iterate over the keys in [start, end)."""
         with read.cursor(db=self._entries) as cursor:
-            has_later_key = self._seek(cursor, end if reverse else start)
-            if reverse and (cursor.prev() if has_later_key else cursor.last()):
+            before, after = _seek(cursor, end if reverse else start)
+            if reverse and before:
                 items = cursor.iterprev()
-            elif has_later_key and not reverse:
+            elif not reverse and after is not None:
+                (cursor.next if before else cursor.first)()
                 items = cursor.iternext()
             else:
                 return
-            # A long walk checks many entries at once. That avoids a loop in Python, and so pays for
-            # the checksums. The runs begin small, because most walks are short.
-            count = _RUN_ENTRIES_MIN
-            while run := list(islice(items, count)):
-                count = min(2 * count, _RUN_ENTRIES_MAX)
-                keys, entries = zip(*run, strict=True)
+            for run in _in_runs(items):
                 # Check the entries beyond the range too, because their true keys may be in it.
-                kinds = list(map(crc32, entries, map(crc32, keys)))
-                if not {_SMALL, _LARGE}.issuperset(kinds):
-                    raise lmdb.CorruptedError(_MISMATCH)
-                is_last = not start <= keys[-1] < end
-                if is_last:
-                    keys = tuple(key for key in keys if start <= key < end)
-                    entries = entries[: len(keys)]
-                if _LARGE in kinds:
-                    yield keys, map(partial(self._value, read), keys, entries, kinds)
-                else:
-                    yield keys, map(_without_crc, entries)
+                _check(chain.from_iterable(run))
+                is_last = not start <= run[-1][0] < end
+                wanted = [item for item in run if start <= item[0] < end] if is_last else run
+                if wanted:
+                    keys, entries = zip(*wanted, strict=True)
+                    values = list(map(_content, entries))
+                    yield keys, values if all(values) else list(map(_small_value, entries))
                 if is_last:
                     return
 
-    def salvage(self, read: Transaction, start: bytes, end: bytes, *, reverse: bool) -> Runs:
-        """Like `walk`, but leave out the entries that are known to be damaged."""
-        with read.cursor(db=self._entries) as cursor:
-            for key in _keys_from(cursor, end if reverse else start, reverse=reverse):
-                entry = cursor.value()
-                try:
-                    value = bytes_of(self._value(read, key, entry, _check(key, entry)))
-                except lmdb.CorruptedError:
-                    continue
-                if not start <= key < end:
-                    return
-                yield [key], [value]
+    def _value(self, read: Transaction, key: bytes, entry: bytes, /) -> bytes:
+        _check((key, entry))
+        value = _small_value(entry)
+        return self.value_of(read, key) if value is None else value
 
-    def _seek(self, cursor: Any, bound: bytes) -> bool:
-        """Move to the first key >= `bound`, and check both neighbors. False if there is none."""
-        has_later_key: bool = cursor.set_range(bound) if bound else cursor.first()
-        if has_later_key:
-            later_key, entry = cursor.item()
-            _check(later_key, entry)
-            if later_key < bound:
-                raise lmdb.CorruptedError("the keys are out of order")
-        has_earlier_key = cursor.prev() if has_later_key else cursor.last()
-        if has_earlier_key:
-            earlier_key, entry = cursor.item()
-            _check(earlier_key, entry)
-            if earlier_key >= bound:
-                raise lmdb.CorruptedError("the keys are out of order")
-            cursor.next()
-        elif has_later_key:
-            cursor.first()
-        return has_later_key
-
-    def _value(self, read: Transaction, key: bytes, entry: bytes, kind: int) -> Value:
-        if kind == _SMALL:
-            return entry[:-_CRC_BYTES]
-        return partial(self._read_large, read, key, entry)
-
-    def _read_large(self, read: Transaction, key: bytes, entry: bytes) -> bytes:
-        value: bytes | None = read.get(key, None, self._large)
-        if value is None or _encode_crc(crc32(value)) != entry[:_CRC_BYTES]:
-            raise lmdb.CorruptedError(_MISMATCH)
-        return value
+    def value_of(self, read: Transaction, key: bytes) -> bytes:
+        """Read a value that `walk` has left out."""
+        entry: bytes | None = read.get(key, None, self._large)
+        if entry is None or crc32(entry, crc32(key, _RESIDUE)) != _RESIDUE:
+            raise lmdb.CorruptedError("a value does not match its checksum")
+        return entry[:-_TRAILER_BYTES]
 
     def put(self, write: Transaction, items: Iterable[tuple[bytes, bytes]]) -> None:
         """Set keys to values. It is fastest if the keys are sorted."""
+        self._gaps.clear()
         has_large_values = write.stat(self._large)["entries"] > 0
         entries = []
         for key, value in items:
             if len(key) + len(value) > SMALL_BYTES_MAX:
-                write.put(key, value, db=self._large)
-                value_crc = _encode_crc(crc32(value))
-                entry = value_crc + _encode_crc(crc32(value_crc, crc32(key)) ^ _ALL_BITS)
+                write.put(key, _entry(key, value, _SMALL), db=self._large)
+                entries.append((key, _entry(key, b"", _LARGE)))
             else:
                 if has_large_values:
                     write.delete(key, db=self._large)
-                entry = value + _encode_crc(crc32(value, crc32(key)))
-            entries.append((key, entry))
+                entries.append((key, _entry(key, value, _SMALL)))
         super().put(write, entries)
 
     def delete(self, write: Transaction, key: bytes) -> None:
@@ -212,20 +206,48 @@ class CheckedDatabase(PlainDatabase):
         return super().pages(read) + _pages(read.stat(self._large))
 
 
-def _check(key: bytes, entry: bytes) -> int:
-    """Check an entry, and return `_SMALL` or `_LARGE`."""
-    kind = crc32(entry, crc32(key))
-    if kind not in (_SMALL, _LARGE):
-        raise lmdb.CorruptedError(_MISMATCH)
-    return kind
+def _seek(cursor: Any, bound: bytes) -> tuple[bytes, bytes | None]:
+    """Return the checked keys on both sides of `bound`, and move to the earlier one.
+
+    The later key may be `bound` itself. If there is no such key, they are b"" and None.
+    """
+    before = b""
+    after = None
+    if cursor.set_range(bound) if bound else cursor.first():
+        after, entry = cursor.item()
+        _check((after, entry))
+    if cursor.last() if after is None else cursor.prev():
+        before, entry = cursor.item()
+        _check((before, entry))
+    if (before and before >= bound) or (after is not None and after < bound):
+        raise lmdb.CorruptedError("the keys are out of order")
+    return before, after
 
 
-def _encode_crc(crc: int) -> bytes:
-    return crc.to_bytes(_CRC_BYTES, "little")
+def _check(keys_and_entries: Iterable[bytes]) -> None:
+    if crc32(b"".join(keys_and_entries), _RESIDUE) != _RESIDUE:
+        raise lmdb.CorruptedError("a record does not match its checksum")
+
+
+def _entry(key: bytes, value: bytes, kind: bytes) -> bytes:
+    crc = crc32(kind, crc32(value, crc32(key, _RESIDUE)))
+    return value + (kind + crc.to_bytes(_CRC_BYTES, "little"))
+
+
+def _small_value(entry: bytes) -> bytes | None:
+    return entry[:-_TRAILER_BYTES] if entry[-_TRAILER_BYTES] == _SMALL[0] else None
 
 
 def _pages(stat: Any) -> int:
     return int(stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"])
+
+
+def _in_runs(items: Iterator[Any]) -> Iterator[list[Any]]:
+    """The runs begin small, because most walks are short."""
+    count = _RUN_ENTRIES_MIN
+    while run := list(islice(items, count)):
+        yield run
+        count = min(4 * count, _RUN_ENTRIES_MAX)
 
 
 def _keys_from(cursor: Any, bound: bytes, *, reverse: bool) -> Iterator[bytes]:

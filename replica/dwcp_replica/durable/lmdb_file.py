@@ -26,7 +26,7 @@ import lmdb
 from dwcp_protocol.cluster.state import StateRange
 from dwcp_replica.consensus.state_ranges import RangeTable
 from dwcp_replica.durable.faults import DiskFailure, DiskFull
-from dwcp_replica.durable.lmdb_database import CheckedDatabase, bytes_of
+from dwcp_replica.durable.lmdb_database import CheckedDatabase
 from dwcp_replica.durable.lmdb_table import LmdbTable
 from dwcp_replica.store.digest import LISTING
 from dwcp_runtime import system
@@ -89,8 +89,7 @@ class LmdbView:
     def records_in(self, range_: StateRange) -> Iterator[tuple[bytes, bytes]]:
         """The keys and values of one range, in order."""
         try:
-            for key, value in self._file.records_db.walk(self.transaction, range_.low, range_.high):
-                yield key, bytes_of(value)
+            yield from self._file.records_db.walk(self.transaction, range_.low, range_.high)
         except DAMAGE as error:
             self._file.on_damage(error)
             raise

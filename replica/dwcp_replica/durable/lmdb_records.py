@@ -28,9 +28,7 @@ import msgspec
 
 from dwcp_replica.consensus.state_ranges import RangeTable
 from dwcp_replica.durable.faults import DiskFailure, DiskFull
-from dwcp_replica.durable.lmdb_database import bytes_of
 from dwcp_replica.durable.lmdb_file import DAMAGE, LmdbFile, LmdbView
-from dwcp_replica.durable.lmdb_table import Walk
 from dwcp_replica.durable.lmdb_writer import LmdbWriter
 from dwcp_replica.durable.overlay import Overlay
 from dwcp_replica.durable.state_rewrite import rewrite
@@ -179,7 +177,7 @@ class LmdbRecords:
     def _load_table(self) -> RangeTable | None:
         walk = self._file.nodes_db.walk(self._file.read, RANGE, after(RANGE))
         try:
-            return load_table(bytes_of(node) for _, node in walk)
+            return load_table(node for _, node in walk)
         except DAMAGE:
             return None
 
@@ -236,13 +234,18 @@ class LmdbRecords:
         changed_key = next(held, None)
         skips = self._skips[reverse]
         passed: list[bytes] = []
-        walk: Walk | None = self._file.records_db.walk(self._file.read, low, high, reverse=reverse)
+        table = self._file.records_db
+        runs = table.runs(self._file.read, low, high, reverse=reverse)
         try:
-            while walk is not None:
-                stored = walk
-                walk = None
-                for key, value in stored:
-                    self.read_count += 1
+            while run := next(runs, None):
+                keys, stored = run
+                self.read_count += len(keys)
+                is_before_changes = changed_key is None or (changed_key < keys[-1]) == reverse
+                is_unchanged = is_before_changes and values.keys().isdisjoint(keys)
+                if is_unchanged and not passed and (all(stored) or not has_values):
+                    yield from zip(keys, stored, strict=True)  # type: ignore[misc]
+                    continue
+                for key, value in zip(keys, stored, strict=True):
                     if key in values:
                         passed.append(key)
                         last = skips.get(key, key)
@@ -250,7 +253,7 @@ class LmdbRecords:
                             continue
                         passed.append(last)
                         rest = (low, last) if reverse else (last + b"\0", high)
-                        walk = self._file.records_db.walk(self._file.read, *rest, reverse=reverse)
+                        runs = table.runs(self._file.read, *rest, reverse=reverse)
                         break
                     if passed:
                         skips.update(dict.fromkeys(passed, passed[-1]))
@@ -259,10 +262,10 @@ class LmdbRecords:
                     while changed_key is not None and (changed_key > key) == reverse:
                         yield changed_key, values[changed_key] or b""
                         changed_key = next(held, None)
-                    if isinstance(value, bytes):
-                        yield key, value
+                    if value is None and has_values:
+                        yield key, table.value_of(self._file.read, key)
                     else:
-                        yield key, value() if has_values else b""
+                        yield key, value or b""
         except DAMAGE as error:
             self.note_damage(error)
             raise

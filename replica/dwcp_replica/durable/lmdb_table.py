@@ -24,12 +24,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from hashlib import sha256
-from itertools import chain, starmap
 from typing import Any, Final, TypeAlias
 
 import lmdb
 
-from dwcp_replica.durable.lmdb_database import PlainDatabase, Runs, Transaction, Value
+from dwcp_replica.durable.lmdb_database import PlainDatabase, Runs, Transaction
 
 SHORT_BYTES_MAX: Final = 510
 """The longest key that is stored as it is, and the size of a longer key's first segment."""
@@ -37,7 +36,7 @@ _LEVEL_BYTES: Final = 32
 SEGMENT_BYTES: Final = SHORT_BYTES_MAX - _LEVEL_BYTES
 """The size of the segments after the first."""
 
-Walk: TypeAlias = Iterator[tuple[bytes, Value]]
+Walk: TypeAlias = Iterator[tuple[bytes, bytes]]
 
 
 class LmdbTable:
@@ -53,19 +52,21 @@ class LmdbTable:
         """Return the value of a key, or None."""
         if len(key) <= SHORT_BYTES_MAX:
             return self._main.get(read, key)
-        last_bytes = (len(key) - SHORT_BYTES_MAX - 1) % SEGMENT_BYTES + 1
-        level = sha256(key[:-last_bytes]).digest()
-        return self._levels.get(read, level + key[-last_bytes:])
+        return self._levels.get(read, _last_segment(key))
 
-    def walk(
+    def runs(
         self, read: Transaction, low: bytes, high: bytes | None, *, reverse: bool = False
-    ) -> Walk:
+    ) -> Runs:
         """Iterate over the keys in [low, high). None for `high` means no upper limit."""
 
         def runs(database: PlainDatabase, start: bytes, end: bytes) -> Runs:
             return database.walk(read, start, end, reverse=reverse)
 
-        return _one_by_one(self._walk(runs, b"", sha256(), (low, high)))
+        return self._walk(runs, b"", sha256(), (low, high))
+
+    def walk(self, read: Transaction, low: bytes, high: bytes | None) -> Walk:
+        """Iterate over the records in [low, high)."""
+        return self._records(read, self.runs(read, low, high))
 
     def salvage(self, read: Transaction, *, reverse: bool = False) -> Walk:
         """Iterate over all records of a damaged table that may still be intact."""
@@ -73,7 +74,18 @@ class LmdbTable:
         def runs(database: PlainDatabase, start: bytes, end: bytes) -> Runs:
             return database.salvage(read, start, end, reverse=reverse)
 
-        return _one_by_one(self._walk(runs, b"", sha256(), (b"", None)))
+        return self._records(read, self._walk(runs, b"", sha256(), (b"", None)))
+
+    def _records(self, read: Transaction, runs: Runs) -> Walk:
+        for keys, values in runs:
+            for key, value in zip(keys, values, strict=True):
+                yield key, self.value_of(read, key) if value is None else value
+
+    def value_of(self, read: Transaction, key: bytes) -> bytes:
+        """Read a value that `runs` has left out."""
+        if len(key) <= SHORT_BYTES_MAX:
+            return self._main.value_of(read, key)
+        return self._levels.value_of(read, _last_segment(key))
 
     def _walk(
         self,
@@ -99,7 +111,7 @@ class LmdbTable:
         else:
             end = level + (high if len(high) <= size else high[:size] + b"\1")
         for keys, values in runs(self._levels if prefix else self._main, start, end):
-            if not prefix and max(map(len, keys), default=0) <= SHORT_BYTES_MAX:
+            if not prefix and max(map(len, keys)) <= SHORT_BYTES_MAX:
                 yield keys, values
                 continue
             for stored, value in zip(keys, values, strict=True):
@@ -153,5 +165,7 @@ class LmdbTable:
         return path
 
 
-def _one_by_one(runs: Runs) -> Walk:
-    return chain.from_iterable(starmap(zip, runs))
+def _last_segment(key: bytes) -> bytes:
+    """The stored key under which a long key's value is."""
+    last_bytes = (len(key) - SHORT_BYTES_MAX - 1) % SEGMENT_BYTES + 1
+    return sha256(key[:-last_bytes]).digest() + key[-last_bytes:]

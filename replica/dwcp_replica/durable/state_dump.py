@@ -13,7 +13,6 @@ from typing import Final
 
 import lmdb
 
-from dwcp_replica.durable.lmdb_database import bytes_of
 from dwcp_replica.durable.lmdb_file import find_checksums, open_records
 from dwcp_replica.durable.lmdb_table import LmdbTable
 from dwcp_replica.durable.pieces import Piece, PieceKind
@@ -36,8 +35,7 @@ def main() -> None:
         else:
             table = LmdbTable(environment, kind.encode())
         with environment.begin() as read:
-            for key, stored in table.salvage(read, reverse=direction == "down"):
-                value = bytes_of(stored)
+            for key, value in table.salvage(read, reverse=direction == "down"):
                 room_bytes -= _NODE_BYTES_MIN + len(value)
                 if room_bytes < 0:
                     sys.exit("the tables are larger than their file")

@@ -16,7 +16,6 @@ from pathlib import Path
 
 from dwcp_protocol.cluster.state import StateRange
 from dwcp_replica.consensus.state_ranges import listing_hash, listing_of
-from dwcp_replica.durable.lmdb_database import bytes_of
 from dwcp_replica.durable.lmdb_file import DAMAGE, LmdbFile
 from dwcp_replica.durable.lmdb_table import LmdbTable
 from dwcp_replica.durable.lmdb_writer import TRANSACTION_RECORDS_MAX
@@ -49,8 +48,7 @@ def _salvage(file: LmdbFile, table: LmdbTable) -> Iterator[tuple[bytes, bytes]]:
     # A walk ends at a damaged page, so approach that page from both ends.
     for reverse in (False, True):
         with suppress(*DAMAGE), file.env.begin() as read:
-            for key, value in table.salvage(read, reverse=reverse):
-                yield key, bytes_of(value)
+            yield from table.salvage(read, reverse=reverse)
             return
 
 
@@ -79,8 +77,7 @@ def _nodes(source: LmdbFile, copy: LmdbFile) -> Iterator[tuple[bytes, bytes]]:
 
 def _records_in(file: LmdbFile, low: bytes, high: bytes | None) -> Iterator[tuple[bytes, bytes]]:
     with file.env.begin() as read:
-        for key, value in file.records_db.walk(read, low, high):
-            yield key, bytes_of(value)
+        yield from file.records_db.walk(read, low, high)
 
 
 def _in_batches(records: Iterator[tuple[bytes, bytes]]) -> Iterator[dict[bytes, bytes]]:

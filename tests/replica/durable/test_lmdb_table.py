@@ -9,7 +9,7 @@ from random import Random
 import lmdb
 import pytest
 
-from dwcp_replica.durable.lmdb_database import CheckedDatabase, PlainDatabase, bytes_of
+from dwcp_replica.durable.lmdb_database import CheckedDatabase, PlainDatabase
 from dwcp_replica.durable.lmdb_table import SEGMENT_BYTES, SHORT_BYTES_MAX, LmdbTable
 from support.seeds import seeds
 
@@ -51,9 +51,10 @@ def test_it_behaves_like_a_sorted_dict(
             for start, end in ((low, high), (b"", high), (low, None), (new, new + b"\0")):
                 within = (key for key in model if start <= key and (end is None or key < end))
                 expected = [(key, model[key]) for key in sorted(within)]
-                for step in (1, -1):
-                    walk = table.walk(write, start, end, reverse=step < 0)
-                    assert [(key, bytes_of(value)) for key, value in walk] == expected[::step]
+                assert list(table.walk(write, start, end)) == expected
+                runs = table.runs(write, start, end, reverse=True)
+                backwards = [key for keys, _ in runs for key in keys]
+                assert backwards == [key for key, _ in reversed(expected)]
         for key in model:
             table.delete(write, key)
         assert table.pages(write) == 0, "a marker or a large value is left"

@@ -6,14 +6,13 @@ import asyncio
 import mmap
 import shutil
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from random import Random
 
 import psutil
 
 from dwcp import Client, Key, Put
-from dwcp_replica.durable.lmdb_database import bytes_of
 from dwcp_replica.durable.lmdb_file import LmdbFile
 from dwcp_replica.durable.lmdb_records import MAP_BYTES
 from dwcp_replica.store.layout import LIVE
@@ -60,7 +59,13 @@ class BitFlips:
         assert not self._client.liars
 
     def _is_healthy(self) -> bool:
-        return bool(self._local.status()["summary"] == "Healthy")
+        # The status can be a moment old. A member that has found damage since has left this file.
+        is_repaired = not any(self._local.root.glob("members/*/state/damaged"))
+        status = self._local.status()
+        are_running = all(
+            member["pid"] and psutil.pid_exists(member["pid"]) for member in status["members"]
+        )
+        return is_repaired and are_running and status["summary"] == "Healthy"
 
     async def _call_until(self, has_flipped: asyncio.Event, keys: list[bytes]) -> None:
         calls_left = CALLS_AFTER_FLIP
@@ -94,17 +99,16 @@ class BitFlips:
     def _flip_members(self, random: Random) -> None:
         pids = {name: pid for name, pid in self._local.pids().items() if pid is not None}
         names = random.sample(sorted(pids), random.randint(1, len(pids)))
-        processes = [psutil.Process(pids[name]) for name in names]
         # The pause keeps a record in its place between finding and changing it. It also makes all
         # flips happen at the same moment, which is the hardest case.
-        for process in processes:
-            process.suspend()
-        try:
+        with ExitStack() as paused:
+            for name in names:
+                with suppress(psutil.NoSuchProcess):  # it has just found an earlier flip
+                    process = psutil.Process(pids[name])
+                    process.suspend()
+                    paused.callback(process.resume)
             for name in names:
                 self._flip(self._local.root / "members" / name / "state/live/data.mdb", random)
-        finally:
-            for process in processes:
-                process.resume()
 
     def _flip(self, file: Path, random: Random) -> None:
         kind = random.choice(["key", "value", "history", "digest"])
@@ -139,6 +143,6 @@ def _records_of(file: Path, scratch: Path) -> Iterator[tuple[set[str], bytes, by
     shutil.copy(file, scratch)
     with closing(LmdbFile(scratch, MAP_BYTES, has_checksums=True)) as copy:
         for key, value in copy.records_db.salvage(copy.read):
-            yield {"key", "value"} if key.startswith(LIVE) else {"history"}, key, bytes_of(value)
+            yield {"key", "value"} if key.startswith(LIVE) else {"history"}, key, value
         for name, node in copy.nodes_db.salvage(copy.read):
-            yield {"digest"}, name, bytes_of(node)
+            yield {"digest"}, name, node
