@@ -4,14 +4,15 @@ LMDB has no checksums. A member that read a flipped bit would sign a false answe
 take it for a liar. So each entry ends with a CRC-32 of its key and content. Every read checks it:
 
     small value    key -> value, 00, CRC
-    large value    key -> 01, CRC
+    large value    key -> CRC of the value, 01, CRC
 
-A large value itself is in a second database, in the form of a small one. A walk that wants only the
-keys can therefore check them without reading any large value.
+A large value itself is in a second database. A walk that wants only the keys can therefore check
+them without reading any large value.
 
 A damaged key does not only hide its own record. It also misleads LMDB's binary search for other
 keys. Such a search always ends next to the damaged key, or between two keys that do not enclose the
-wanted one. So before we say that a key or a part of a range is empty, we check both neighbors.
+wanted one. So before we say that a key or a part of a range is empty, we check both neighbors. A
+write checks them too. Otherwise it could add a second copy of a key, and a read could find the old.
 
 Damage to LMDB's own bookkeeping, such as the number of entries in a page, can still hide records.
 The regular comparison with the state's hashes finds that (state_files.py).
@@ -165,7 +166,10 @@ class CheckedDatabase(PlainDatabase):
                 if wanted:
                     keys, entries = zip(*wanted, strict=True)
                     values = list(map(_content, entries))
-                    yield keys, values if all(values) else list(map(_small_value, entries))
+                    if _CRC_BYTES in map(len, values):  # some may be large
+                        yield keys, list(map(_small_value, entries))
+                    else:
+                        yield keys, values
                 if is_last:
                     return
 
@@ -176,30 +180,39 @@ class CheckedDatabase(PlainDatabase):
 
     def value_of(self, read: Transaction, key: bytes) -> bytes:
         """Read a value that `walk` has left out."""
-        entry: bytes | None = read.get(key, None, self._large)
-        if entry is None or crc32(entry, crc32(key, _RESIDUE)) != _RESIDUE:
+        value: bytes | None = read.get(key, None, self._large)
+        if value is None or not read.get(key, b"", self._entries).startswith(_crc_of(value)):
             raise lmdb.CorruptedError("a value does not match its checksum")
-        return entry[:-_TRAILER_BYTES]
+        return value
 
     def put(self, write: Transaction, items: Iterable[tuple[bytes, bytes]]) -> None:
         """Set keys to values. It is fastest if the keys are sorted."""
         self._gaps.clear()
-        has_large_values = write.stat(self._large)["entries"] > 0
-        entries = []
-        for key, value in items:
-            if len(key) + len(value) > SMALL_BYTES_MAX:
-                write.put(key, _entry(key, value, _SMALL), db=self._large)
-                entries.append((key, _entry(key, b"", _LARGE)))
-            else:
-                if has_large_values:
+        with write.cursor(db=self._entries) as cursor:
+            for key, value in items:
+                is_large = len(key) + len(value) > SMALL_BYTES_MAX
+                content = _crc_of(value) + _LARGE if is_large else value + _SMALL
+                old = cursor.replace(key, content + _crc_of(key + content))
+                if old is None:
+                    _check_neighbors(cursor, key)
+                else:
+                    _check((key, old))
+                if is_large:
+                    write.put(key, value, db=self._large)
+                elif old is not None and _is_large(old):
                     write.delete(key, db=self._large)
-                entries.append((key, _entry(key, value, _SMALL)))
-        super().put(write, entries)
 
     def delete(self, write: Transaction, key: bytes) -> None:
         """Remove a key, if it exists."""
-        write.delete(key, db=self._entries)
-        write.delete(key, db=self._large)
+        old = write.pop(key, db=self._entries)
+        if old is None:
+            with write.cursor(db=self._entries) as cursor:
+                if key in _seek(cursor, key):
+                    raise lmdb.CorruptedError("a search has missed a key")
+            return
+        _check((key, old))
+        if _is_large(old):
+            write.delete(key, db=self._large)
 
     def pages(self, read: Transaction) -> int:
         """The number of pages that the database occupies."""
@@ -229,13 +242,33 @@ def _check(keys_and_entries: Iterable[bytes]) -> None:
         raise lmdb.CorruptedError("a record does not match its checksum")
 
 
-def _entry(key: bytes, value: bytes, kind: bytes) -> bytes:
-    crc = crc32(kind, crc32(value, crc32(key, _RESIDUE)))
-    return value + (kind + crc.to_bytes(_CRC_BYTES, "little"))
+def _check_neighbors(cursor: Any, key: bytes) -> None:
+    """Check the entries on both sides of the one at the cursor, which has this key."""
+    if cursor.prev():
+        before = cursor.item()
+        _check(before)
+        if before[0] >= key:
+            raise lmdb.CorruptedError("the keys are out of order")
+        cursor.next()
+    else:
+        cursor.first()
+    if cursor.next():
+        after = cursor.item()
+        _check(after)
+        if after[0] <= key:
+            raise lmdb.CorruptedError("the keys are out of order")
+
+
+def _crc_of(data: bytes) -> bytes:
+    return crc32(data, _RESIDUE).to_bytes(_CRC_BYTES, "little")
+
+
+def _is_large(entry: bytes) -> bool:
+    return entry[-_TRAILER_BYTES] == _LARGE[0]
 
 
 def _small_value(entry: bytes) -> bytes | None:
-    return entry[:-_TRAILER_BYTES] if entry[-_TRAILER_BYTES] == _SMALL[0] else None
+    return None if _is_large(entry) else entry[:-_TRAILER_BYTES]
 
 
 def _pages(stat: Any) -> int:

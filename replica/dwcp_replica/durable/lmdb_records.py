@@ -243,7 +243,7 @@ class LmdbRecords:
                 is_before_changes = changed_key is None or (changed_key < keys[-1]) == reverse
                 is_unchanged = is_before_changes and values.keys().isdisjoint(keys)
                 if is_unchanged and not passed and (all(stored) or not has_values):
-                    yield from zip(keys, stored, strict=True)  # type: ignore[misc]
+                    yield from zip(keys, stored, strict=True)
                     continue
                 for key, value in zip(keys, stored, strict=True):
                     if key in values:
@@ -401,6 +401,7 @@ class LmdbRecords:
                 self._file.enlarge_map()
                 self._undo_write()
             except DAMAGE as error:
+                self._undo_write()
                 self.note_damage(error)
                 raise
             except lmdb.PanicError as error:

@@ -6,14 +6,14 @@ import os
 import resource
 import signal
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 import lmdb
 import pytest
 
 from dwcp_protocol.cluster.state import WantedRange
-from dwcp_replica.consensus.state_ranges import record_hash
+from dwcp_replica.consensus.state_ranges import listing_of, record_hash
 from dwcp_replica.consensus.transfer.state_source import range_records
 from dwcp_replica.durable.faults import DiskFailure
 from dwcp_replica.durable.lmdb_records import LmdbRecords
@@ -86,6 +86,24 @@ def test_a_damaged_key_hides_no_other_record(tmp_path: Path, first_letter: bytes
                     continue
                 assert found == [(other, RECORDS[other])]
             change(directory, first_letter + key[1:], key)
+
+
+@pytest.mark.parametrize("damaged", [b"a000150", b"z000150", b"k000151"])
+@pytest.mark.parametrize("value", [None, b"new"])
+def test_a_key_that_is_damaged_just_before_a_commit_misleads_no_write(
+    tmp_path: Path, damaged: bytes, value: bytes | None
+) -> None:
+    keys = [b"k%06d" % number for number in range(100, 200) if number != 150]
+    with closing(filled(tmp_path)) as directory:
+        directory.records.update(dict.fromkeys(keys, value))
+        directory.records.digest()
+        change(directory, b"k000150value", damaged + b"value")
+        with suppress(lmdb.CorruptedError):
+            directory.records.commit()
+        with closing(directory.records.view()) as view:
+            change(directory, damaged + b"value 000150", b"k000150value 000150")
+            ranges = view.table().ranges
+            assert all(listing_of(view.records_in(span)) == view.listing(span) for span in ranges)
 
 
 def test_listing_keys_reads_no_large_value(tmp_path: Path) -> None:
