@@ -6929,6 +6929,10 @@ spec:
                     problem:
                       description: A problem with the site, such as a policy that differs from ours.
                       type: string
+                    hasRecovered:
+                      description: True if the site says that it has recovered this cluster without our
+                        site.
+                      type: boolean
               storageSize:
                 description: The size that the volumes have reached, such as 2Gi. spec.storage.size cannot
                   be smaller.
@@ -6969,6 +6973,9 @@ spec:
                   preview:
                     description: Identifies the result that `message` describes. To accept it, add `,accept=PREVIEW`
                       to the annotation.
+                    type: string
+                  since:
+                    description: When the operator began to read, or to wait for the consent.
                     type: string
               recoveredFrom:
                 description: The cluster that the last such recovery has replaced.
@@ -7079,6 +7086,11 @@ spec:
                         description: 'Whether the backup is used even if only former members have signed
                           it. Default: false.'
                         type: boolean
+                  cut:
+                    description: The options that leave out a part of the volumes' log.
+                    type: array
+                    items:
+                      type: string
                   preview:
                     description: The id of the accepted preview.
                     type: string

@@ -49,6 +49,7 @@ jobs:
           - test-slow client
           - test-slow operator
           - test-slow rescues
+          - test-slow disks
           - test-slow cli
           - test-slow sites
           - test-slow regions

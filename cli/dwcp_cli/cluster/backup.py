@@ -47,6 +47,7 @@ from dwcp_cli.common.options import (
     KEY_FILE,
     NEW_DIR,
     SKIP_COMMANDS,
+    UNTIL,
     Duration,
     data_option,
     timeout_option,
@@ -175,12 +176,7 @@ def keygen(file: Path) -> None:
     help="Read the data from disk instead of asking the members. DIR is a stopped member's "
     "volume, or a directory of such volumes.",
 )
-@click.option(
-    "--until",
-    type=click.IntRange(min=0),
-    metavar="INDEX",
-    help="With --volumes: the last log entry to include.",
-)
+@UNTIL
 @SKIP_COMMANDS
 @click.option("--permit", "permit_file", type=click.Path(path_type=Path, exists=True), hidden=True)
 @click.option("--result", type=click.Path(path_type=Path), hidden=True)
@@ -209,6 +205,7 @@ def create(
 ) -> None:
     """Take a backup of a cluster, and check it."""
     from dwcp_maintenance.backups.attempt import Attempt, BackupPolicy
+    from dwcp_maintenance.backups.pool.trial import Cut
     from dwcp_maintenance.backups.volumes import ENTRY_S_MAX, Volumes
     from dwcp_operator.local.backup_deadline import note_interval
 
@@ -222,10 +219,8 @@ def create(
     if volumes is not None:
         # Only the Kubernetes operator combines --volumes and --permit.
         is_for_resource = permit_file is not None
-        entry_s_max = timeout_s or ENTRY_S_MAX
-        stopped = Volumes(
-            volumes, until, entry_s_max, "--until", warn, skip_commands_from, is_for_resource
-        )
+        cut = Cut(until, skip_commands_from)
+        stopped = Volumes(volumes, warn, cut, timeout_s or ENTRY_S_MAX, is_for_resource)
     if not re.fullmatch("[a-z0-9.-]{0,63}", series):
         raise click.UsageError("--series: use up to 63 lower-case letters, digits, dots or dashes")
     _check_destination(location)
@@ -550,6 +545,8 @@ def _report_until(deadline_s: float | None, on_progress: OnProgress, progress: P
 @ACCEPT_UNPROVEN
 @_at
 @KEY_FILE
+@UNTIL
+@SKIP_COMMANDS
 @click.option("--listen", type=HostPort(), default="127.0.0.1:7430", show_default=True)
 @click.option(
     "--revision",
@@ -593,6 +590,8 @@ def serve(
     accepts_loss: bool,
     site_key: bytes | None,
     share: str | None,
+    until: int | None,
+    skip_commands_from: int | None,
 ) -> None:
     """Check a backup, then serve it to the members of a new cluster during a restore.
 
@@ -604,6 +603,8 @@ def serve(
     If the only SOURCE is a member's volume, the command serves the volume's pieces, unchecked. If
     the sources are the https URLs of such readers, it makes the backup from their pieces.
     """
+    from dwcp_maintenance.backups.pool.trial import Cut
+    from dwcp_maintenance.backups.retention import read_history
     from dwcp_maintenance.backups.server import (
         prepare_backup,
         prepare_site_backup,
@@ -632,7 +633,9 @@ def serve(
             asyncio.run(serve_volume(Path(names[0]), file, *listen, origin_port, files))
             return
         with _job_progress() as on_progress:
-            sources = replace(sources, on_progress=on_progress)
+            history = read_history(data_dir) if data_dir and accepts_loss else None
+            cut = Cut(until, skip_commands_from)
+            sources = replace(sources, cut=cut, history=history, on_progress=on_progress)
             if site_key is None:
                 origin, loss = prepare_backup(
                     sources, names, compare, file, accepts_loss=accepts_loss

@@ -35,7 +35,14 @@ from dwcp_cli.common.exit_codes import (
     fail,
 )
 from dwcp_cli.common.interrupt import if_interrupted, interrupted_after
-from dwcp_cli.common.options import KEY_FILE, Duration, data_option, timeout_option
+from dwcp_cli.common.options import (
+    KEY_FILE,
+    SKIP_COMMANDS,
+    UNTIL,
+    Duration,
+    data_option,
+    timeout_option,
+)
 from dwcp_cli.common.output import RESULT, cell_text, say, show, warn
 from dwcp_cli.common.progress import byte_progress, progress_line
 from dwcp_cli.common.trust import ACCEPT_UNPROVEN, MACHINES, SITE_RECOVERY, exit_on_backup_errors
@@ -80,6 +87,8 @@ class _ReadingLine:
 )
 @KEY_FILE
 @click.option("--yes", is_flag=True, help="Accept the loss without being asked.")
+@UNTIL
+@SKIP_COMMANDS
 @SITE_RECOVERY
 @MACHINES
 @ACCEPT_UNPROVEN
@@ -90,7 +99,7 @@ class _ReadingLine:
     type=Duration(0.1),
     default="60s",
     show_default=True,
-    help="A log entry whose replay takes longer counts as stuck, and becomes part of the loss.",
+    help="A log entry whose replay takes longer counts as stuck.",
 )
 @RESULT
 @exit_on_admin_errors()
@@ -102,6 +111,8 @@ def recover(
     *,
     entry_s_max: float,
     yes: bool,
+    until: int | None,
+    skip_commands_from: int | None,
     file: Path | None,
     genesis: bytes | None,
     machines: tuple[str, ...],
@@ -122,6 +133,7 @@ def recover(
     sites. A site without data needs only the second run. A new site also needs --genesis.
     """
     from dwcp_maintenance.backups.encryption import read_key
+    from dwcp_maintenance.backups.pool.trial import Cut
     from dwcp_operator.local import recovery, site_recovery, switch
     from dwcp_operator.local.errors import LocalError
     from dwcp_operator.local.ports import NoFreePortsError
@@ -130,6 +142,8 @@ def recover(
     deadline_s = None if timeout_s is None else time.monotonic() + timeout_s
     if (file or genesis) and not backups:
         raise click.UsageError("-f and --genesis need --backup")
+    if backups and (until is not None or skip_commands_from):
+        raise click.UsageError("--until and --skip-commands-from are not for a --backup")
     wanted = None if file is None else read_manifest(file, data_dir)
     layout = _open(data_dir, wanted, backups)
     with (
@@ -150,6 +164,7 @@ def recover(
             machines=machines,
             accepts_unproven=accepts_unproven,
             entry_s_max=entry_s_max,
+            cut=Cut(until, skip_commands_from),
             on_progress=line.report,
         )
         site = site_recovery.SiteRequest(wanted, genesis, emit=cache(_print_note))

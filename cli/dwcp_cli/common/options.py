@@ -197,6 +197,12 @@ class WithSubcommands(click.Group):
             return command.invoke(context)
 
 
+UNTIL: Final = click.option(
+    "--until",
+    type=click.IntRange(min=0),
+    metavar="INDEX",
+    help="Leave out the volumes' log entries after this one.",
+)
 SKIP_COMMANDS: Final = click.option(
     "--skip-commands-from",
     type=click.IntRange(min=1),

@@ -15,7 +15,7 @@ import click
 
 from dwcp_cli.common.exit_codes import EXIT_BAD_INPUT, EXIT_REFUSED, exit_on
 from dwcp_cli.common.interrupt import if_interrupted, uninterrupted
-from dwcp_cli.common.options import timeout_option
+from dwcp_cli.common.options import SKIP_COMMANDS, UNTIL, timeout_option
 from dwcp_cli.common.output import RESULT, cell_text, say, show, warn
 from dwcp_cli.common.progress import progress_line
 from dwcp_cli.common.trust import SITE_RECOVERY
@@ -57,6 +57,8 @@ from dwcp_operator.resource.recovery import RECOVER_ANNOTATION, RecoveryRequest,
     default="",
     help="Only for a site with several DWCPBackups: the one that gets the file for other sites.",
 )
+@UNTIL
+@SKIP_COMMANDS
 @SITE_RECOVERY
 @timeout_option(None, "How long to wait for the preview, and then for the new cluster.")
 @RESULT
@@ -67,6 +69,8 @@ def recover(
     *,
     accept_unproven: bool,
     yes: bool,
+    until: int | None,
+    skip_commands_from: int | None,
     store: str,
     file: Path | None,
     genesis: bytes | None,
@@ -97,7 +101,11 @@ def recover(
             see = cluster.plugin_command("status")
             raise KubeError(EXIT_REFUSED, f"{cluster.name} has not started yet: see {see}")
         genesis_hash = genesis.hex() if genesis else ""
-        request = RecoveryRequest(target, backups, without, accept_unproven, store, genesis_hash)
+        indexes = {"until": until, "skip-commands-from": skip_commands_from}
+        cut = tuple(f"{name}={index}" for name, index in indexes.items() if index is not None)
+        request = RecoveryRequest(
+            target, backups, without, accept_unproven, store, genesis_hash, cut
+        )
         with if_interrupted():
             try:
                 _ask(cluster, request, policy, timeout_s)

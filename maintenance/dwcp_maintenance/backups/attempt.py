@@ -46,6 +46,7 @@ from dwcp_maintenance.backups.catalog import Catalog, Chain, digest_of
 from dwcp_maintenance.backups.chain_tip import ChainTip, LogEnd, TipFile
 from dwcp_maintenance.backups.download import Downloader, NotTakenError
 from dwcp_maintenance.backups.errors import BackupError
+from dwcp_maintenance.backups.pool.trial import Output
 from dwcp_maintenance.backups.replay import Replay, Verified
 from dwcp_maintenance.backups.retention import Retention, has_history_alarm
 from dwcp_maintenance.backups.volumes import Volumes
@@ -196,7 +197,7 @@ class Attempt:
                 row = self._take_tested(policy, timeout_s)
             else:
                 self._tip_file.discard()
-                verified = volumes.take(self._genesis, self._trusted, self.file)
+                verified = volumes.write(self._trusted, Output(self.file))
                 row = self._store(self._catalog.next_name(self._name, time.time()), verified)
             if policy.deletes:
                 self._prune(policy, on_removed)

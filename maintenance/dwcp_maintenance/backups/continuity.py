@@ -28,7 +28,6 @@ from typing import Final
 from msgspec import Struct
 
 from dwcp_protocol.cluster.backup import Versions
-from dwcp_protocol.keys import key_range
 from dwcp_protocol.messages.audit import CHANGES, FORGOTTEN, Log
 from dwcp_protocol.messages.chain import EntryHeader
 from dwcp_protocol.messages.operations import HashKVRequest, HashKVResponse
@@ -107,15 +106,6 @@ def find_break(older: Fingerprint, newer: Importer) -> str | None:
     )
 
 
-def break_in_store(older: Store, newer: Store) -> str | None:
-    """Like `find_break`, for two whole states. This also compares the keys that still exist."""
-    problem = break_in_changes(StoreFingerprint.of(older), newer)
-    is_compacted = _history_hash(newer, older.revision) is None
-    if problem is None and is_compacted and not _has_same_keys(older, newer):
-        return f"it has other writes up to revision {older.revision}"
-    return problem
-
-
 def break_in_changes(older: StoreFingerprint, newer: Store) -> str | None:
     """Like `find_break`, but compare only the history of the keys and the trail."""
     if newer.revision < older.revision:
@@ -155,19 +145,6 @@ def _break_in_log(older: Fingerprint, newer: Importer) -> str | None:
     except RefutedError:
         return "it has other epoch records"
     return None
-
-
-def _has_same_keys(older: Store, newer: Store) -> bool:
-    for now in newer.key_store.keys.current(*key_range(None, b"", b"")):
-        if now.create_revision > older.revision:
-            continue
-        before = older.key_store.keys.live(now.key)
-        if before is None or before.now.create_revision != now.create_revision:
-            return False
-        is_unchanged = before.now.mod_revision == now.mod_revision and before.now.value == now.value
-        if now.mod_revision <= older.revision and not is_unchanged:
-            return False
-    return True
 
 
 def _has_same_trail(older: StoreFingerprint, newer: Store) -> bool:

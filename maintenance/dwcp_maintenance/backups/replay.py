@@ -59,6 +59,11 @@ from dwcp_runtime.files.large_files import PacedWriter
 from dwcp_runtime.progress import OnProgress, Progress, counted, ignore_progress
 
 LINKS_PER_PART: Final = 4096
+_LOST_ENTRIES: Final = frozenset(
+    {"cut-from", "damaged-until", "earlier-cluster", "other-history-from", "reached"}
+    | {"commands-from", "volumes-went-back", "volumes-have-more"}
+)
+"""The reasons of the losses which show that writes are missing."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +77,7 @@ class Verified:
     - `files`: the stored backups that a recovery has chosen.
     - `state_bytes`: the size of the restored state on a member's disk.
     - `has_logins`: whether the gateways ask for a login.
+    - `is_complete`: whether we know of every write that the cluster has acknowledged.
     """
 
     origin: Origin
@@ -87,6 +93,7 @@ class Verified:
     files: tuple[str, ...] = field(default=(), compare=False)
     state_bytes: int = field(default=0, compare=False)
     has_logins: bool = False
+    is_complete: bool = field(default=False, compare=False)
 
     @property
     def warning(self) -> str:
@@ -96,7 +103,13 @@ class Verified:
     @property
     def loss(self) -> str:
         """A message that says which data may be lost in a recovery from this backup."""
-        log = f"entries up to {self.origin.index} are recovered; any later writes are lost"
+        if any(loss.reason in _LOST_ENTRIES for loss in self.losses):
+            verdict = "some data is lost"
+        elif self.is_complete and all(loss.reason != "history-went-back" for loss in self.losses):
+            verdict = "they have every acknowledged write to a key"
+        else:
+            verdict = "nobody can know whether there were later writes"
+        log = f"entries up to {self.origin.index} are recovered, and {verdict}"
         logins = self.logins if self.files else ""
         return "; ".join(filter(None, (log, self.warning, logins)))
 

@@ -45,20 +45,24 @@ _OTHER_SERIES: Final = (
 )
 
 
-def has_history_alarm(data_dir: Path) -> bool:
-    """True if a local cluster's operator says that the history went back. Raises BackupError.
-
-    On Kubernetes, the operator checks this itself before it starts an attempt.
-    """
+def read_history(data_dir: Path) -> VerifiedHistory | None:
+    """How far the operator has seen the log get, if the directory says. Raises BackupError."""
     file = data_dir / HISTORY_FILE
     try:
-        return msgspec.json.decode(file.read_bytes(), type=VerifiedHistory).went_back
+        return msgspec.json.decode(file.read_bytes(), type=VerifiedHistory)
     except FileNotFoundError:
-        return False
+        return None
     except msgspec.DecodeError:
         raise BackupError(
-            f"{file} is damaged: delete it if no volume was restored from a snapshot"
+            f"{file} is damaged: delete it, and move away any volume that was restored from a "
+            "snapshot"
         ) from None
+
+
+def has_history_alarm(data_dir: Path) -> bool:
+    """True if the history went back. On Kubernetes, the operator checks that before an attempt."""
+    history = read_history(data_dir)
+    return history is not None and history.went_back
 
 
 class Lineage(Struct, frozen=True):

@@ -39,13 +39,7 @@ from dwcp_runtime.progress import OnProgress, ignore_progress
 from dwcp_runtime.tls.certificates import TlsFiles, TlsMonitor, renewing_context
 
 SILENCE_S_MAX: Final = 5.0
-_NEEDS_CONSENT: Final = (
-    "stuck-entry",
-    "disputed-entry",
-    "unused-volumes",
-    "other-history-from",
-    "damaged-until",
-)
+_NEEDS_CONSENT: Final = ("unused-volumes", "other-history-from", "damaged-until")
 """A user who has seen no preview has agreed to lose only the newest writes, and none of these."""
 _QUOTED_NAME: Final = re.compile(r"""(?<!\w)(['"])(?:\\.|[^\\])*?\1""")
 """A loss can quote the names of documents, which strangers must not learn."""

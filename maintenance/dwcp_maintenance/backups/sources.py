@@ -24,13 +24,15 @@ from pathlib import Path
 from dwcp_maintenance.admin.directory import Warn
 from dwcp_maintenance.backups import documents
 from dwcp_maintenance.backups.catalog import Catalog, Chain, time_text
-from dwcp_maintenance.backups.continuity import break_in_store
+from dwcp_maintenance.backups.continuity import StoreFingerprint, break_in_changes
 from dwcp_maintenance.backups.errors import BackupError
-from dwcp_maintenance.backups.pool.trial import Output
+from dwcp_maintenance.backups.pool.reader import VolumeSource
+from dwcp_maintenance.backups.pool.trial import NO_CUT, Cut, Output
 from dwcp_maintenance.backups.predecessors import Predecessors
 from dwcp_maintenance.backups.replay import Replay, Verified, keep_newest
 from dwcp_maintenance.backups.volumes import ENTRY_S_MAX, Volumes
 from dwcp_protocol.cluster.backup import framed
+from dwcp_protocol.cluster.verified_history import VerifiedHistory
 from dwcp_protocol.keys import key_range
 from dwcp_protocol.messages.operations import KeyValue
 from dwcp_protocol.messages.records import Origin
@@ -45,9 +47,8 @@ from dwcp_runtime.progress import OnProgress, ignore_progress
 def unseen_data(backup: Verified, own: Verified) -> Iterator[Loss]:
     """Describe the data on the volumes that is not in `own`, and may not be in the backup."""
     for loss in own.losses:
-        is_cut = loss.reason in ("stuck-entry", "damaged-until")
         is_unread = loss.reason in ("unused-volumes", "other-history-from")
-        if is_unread or (is_cut and loss.value > backup.origin.index):
+        if is_unread or (loss.reason == "damaged-until" and loss.value > backup.origin.index):
             yield loss
 
 
@@ -63,6 +64,8 @@ class Sources:
     - `tls`: a directory with the certificates for connecting to readers (pool/reader.py)
     - `accepts_unproven`: whether the user accepts data that was signed only by former members
     - `entry_s_max`: the time limit for executing one log entry of a volume
+    - `cut`: what to leave out of the volumes' log
+    - `history`: how far the operator has seen the log get
     """
 
     trusted: TrustedHistory
@@ -73,6 +76,8 @@ class Sources:
     tls: Path | None = None
     accepts_unproven: bool = False
     entry_s_max: float = ENTRY_S_MAX
+    cut: Cut = NO_CUT
+    history: VerifiedHistory | None = None
     on_progress: OnProgress = ignore_progress
 
     def assemble(self, names: Sequence[str], path: Path) -> Verified:
@@ -92,18 +97,51 @@ class Sources:
         bucket stands for its newest backup. Raises AdminError, BackupError, OSError.
         """
         if not backups:
-            verified = self._recover_volumes(volumes, path)
+            intact = self._not_gone_back(volumes)
+            verified = self._recover_volumes(intact or volumes, path)
             verified.check_consent(self.warn, accepts_unproven=self.accepts_unproven)
-            return verified
-        files = tuple(self._newest(name) for name in backups)
-        verified = self.assemble(files, path)
-        losses = list(verified.losses)
-        if volumes:
-            losses += self._left_behind(verified, path, volumes)
-        if self.trusted.genesis not in (None, verified.origin.genesis):
+        else:
+            intact = []
+            files = tuple(self._newest(name) for name in backups)
+            verified = replace(self.assemble(files, path), files=files)
+            if volumes:
+                verified = self._compared(verified, path, volumes)
+        known = self._known_losses(
+            verified.origin, [VolumeSource(name, self.tls).name for name in intact]
+        )
+        return replace(verified, losses=(*verified.losses, *known))
+
+    def _not_gone_back(self, volumes: Sequence[str]) -> list[str]:
+        """If the history went back, the volumes of the members that may have the lost writes.
+
+        The others may have written a longer log since, which must not win.
+        """
+        record = self.trusted.newest
+        if self.history is None or not self.history.went_back or record is None:
+            return []
+        names = {member.name for member in record.members}.difference(self.history.lacking)
+        return [volume for volume in volumes if VolumeSource(volume, self.tls).name in names]
+
+    def _known_losses(self, origin: Origin, intact: Sequence[str]) -> Iterator[Loss]:
+        """Describe the losses that only the operator knows about."""
+        history = self.history
+        if self.trusted.genesis not in (None, origin.genesis):
+            # Each cluster numbers its entries from 1, so we cannot compare the indexes.
             text = "all writes since the last recovery or restore are lost"
-            losses.append(Loss("earlier-cluster", 1, text))
-        return replace(verified, losses=tuple(losses), files=files)
+            yield Loss("earlier-cluster", 1, text)
+        elif history is not None:
+            if origin.index < history.index:
+                text = f"the cluster had reached at least entry {history.index}"
+                yield Loss("reached", history.index, text)
+            if intact:
+                text = (
+                    f"the history went back, so only the volumes of {', '.join(intact)} are used. "
+                    "The writes that the others have accepted since then are lost"
+                )
+                yield Loss("volumes-went-back", len(history.lacking), text)
+            elif history.went_back:
+                text = f"the history went back, so writes before entry {history.index} may be lost"
+                yield Loss("history-went-back", history.index, text)
 
     def find_branch(
         self, longer: Verified, longer_file: Path, shorter: Origin, shorter_file: Path
@@ -126,7 +164,9 @@ class Sources:
         older.take_file("the shorter backup", shorter_file)
         newer = Replay(only_genesis, on_progress=self.on_progress)
         newer.take_file("the longer backup", longer_file)
-        problem = break_in_store(older.importer.flush(), newer.importer.flush())
+        problem = break_in_changes(
+            StoreFingerprint.of(older.importer.flush()), newer.importer.flush()
+        )
         return None if problem is None else f"is from another history ({problem})"
 
     def _newest(self, name: str) -> str:
@@ -143,8 +183,8 @@ class Sources:
             )
         return urls[0]
 
-    def _left_behind(self, backup: Verified, file: Path, volumes: Sequence[str]) -> Iterator[Loss]:
-        """Describe the data that the volumes have and the backup lacks."""
+    def _compared(self, backup: Verified, file: Path, volumes: Sequence[str]) -> Verified:
+        """Add the data that the volumes have and the backup lacks to the backup's losses."""
         try:
             with scratch_directory() as scratch:
                 own_file = scratch / "own"
@@ -152,29 +192,21 @@ class Sources:
                 branch = self.find_branch(backup, file, own.origin, own_file)
         except BackupError as error:
             text = f"the backup cannot be compared with the volumes: {error}"
-            yield Loss("unused-volumes", len(volumes), text)
-            return
+            unused = Loss("unused-volumes", len(volumes), text)
+            return replace(backup, losses=(*backup.losses, unused))
+        losses = list(unseen_data(backup, own))
         problem = " and ".join(filter(None, (branch, backup.missing_from(own))))
-        if backup.origin.genesis != own.origin.genesis:
-            problem = f"is from an earlier cluster, and lacks all {own.origin.index} entries"
         if problem:
             text = f"compared with the volumes, the backup {problem}"
-            yield Loss("volumes-have-more", own.origin.index, text)
-        yield from unseen_data(backup, own)
+            losses.insert(0, Loss("volumes-have-more", own.origin.index, text))
+        return replace(backup, losses=(*backup.losses, *losses), is_complete=own.is_complete)
 
     def _recover_volumes(self, names: Sequence[str], path: Path) -> Verified:
-        output = Output(path, starts_cluster=True, revision=self.revision)
-        return self._volumes(names).recover(self.trusted, output)
-
-    def _volumes(self, names: Sequence[str]) -> Volumes:
-        return Volumes(
-            names,
-            None,
-            self.entry_s_max,
-            "--until",
-            self.warn,
-            tls=self.tls,
-            on_progress=self.on_progress,
+        volumes = Volumes(
+            names, self.warn, self.cut, self.entry_s_max, tls=self.tls, on_progress=self.on_progress
+        )
+        return volumes.write(
+            self.trusted, Output(path, starts_cluster=True, revision=self.revision)
         )
 
     def _join(self, names: Sequence[str], path: Path) -> Verified:
@@ -245,8 +277,7 @@ class Sources:
 
     def _read(self, name: str, path: Path) -> Verified:
         if self.at is None and is_volume(Path(name)):
-            output = Output(path, starts_cluster=True, revision=self.revision)
-            return self._volumes([name]).write(self.trusted, output)
+            return self._recover_volumes([name], path)
         _, verified = self._read_stored(name, path)
         return verified
 

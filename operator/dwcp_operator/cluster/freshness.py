@@ -25,7 +25,12 @@ def is_renewal_due(stored: str | None, observed: str) -> bool:
 
     It can be in the future if the clock has been set back.
     """
-    return stored is None or abs(_unix_s(observed) - _unix_s(stored)) >= RENEW_EVERY_S
+    return stored is None or seconds_between(stored, observed) >= RENEW_EVERY_S
+
+
+def seconds_between(first: str, second: str) -> float:
+    """The distance between two timestamps, in either order."""
+    return abs(_unix_s(second) - _unix_s(first))
 
 
 def server_time_s(date_header: str | None) -> float:

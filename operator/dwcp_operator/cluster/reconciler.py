@@ -67,7 +67,7 @@ from dwcp_operator.status.events import EventReason, Transition, Warnings, trans
 from dwcp_operator.status.failures import FailureClock, failing_since, observed_at, with_failing
 from dwcp_operator.status.phrases import grouped
 from dwcp_operator.status.readiness import Readiness, held_conditions
-from dwcp_operator.status.sites import policy_status, site_concerns, with_sites
+from dwcp_operator.status.sites import policy_status, site_concerns, why_not_recover, with_sites
 from dwcp_operator.status.situation import Situation, situation
 from dwcp_operator.status.summary import STARTING, WORKING
 from dwcp_operator.status.verdict import Reason
@@ -476,7 +476,7 @@ class Reconciler:
         state = self._platform.state
         adopt = state.is_adopted or (chain is None and known is not None)
         asked = replace(asked, adopt=adopt, restore=asked.restore or state.is_recovered)
-        asked = replace(asked, how_to_recover=state.how_to_recover)
+        asked = replace(asked, how_to_recover=why_not_recover(state.status) or state.how_to_recover)
         if (standing := self._genesis.standing) is not None:
             asked = standing.desired(asked)
         replicas = self._observer.replicas()

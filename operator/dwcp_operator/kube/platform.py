@@ -228,7 +228,13 @@ class KubePlatform:
             return False  # so does the successor of a recovered cluster
         settings = self._settings
         snapshot = await RecoveryRound(
-            self._writer, self._events, self._http, settings.pod, settings.access_mode, snapshot
+            self._writer,
+            self._events,
+            self._http,
+            settings.pod,
+            settings.access_mode,
+            self._nodes,
+            snapshot,
         ).run(has_observed=before is not None)
         if snapshot is None:
             return False

@@ -63,17 +63,18 @@ async def serve(writer: Writer, snapshot: KubeSnapshot, settings: PodSettings) -
     )
     records_map = old.genesis_map if records and subject.recovered_from else None
     pods = {}
-    for claim in map(old.claim, sorted(snapshot.sources & last_members)):
+    for member in sorted(snapshot.sources & last_members):
+        claim = old.claim(member)
         pod = await writer.api.get(POD, subject.namespace, subject.reader(claim))
         if pod is None or not is_ours(subject, pod):
             pod = await writer.create_pod(backup.reader_pod(subject, claim, settings, records_map))
-        pods[claim] = pod
+        pods[member] = pod
     if not pods and subject.first_backup is None:
         raise ActionError(
             f"no volume of the cluster {old.cluster_id} is left: restore its volumes. To start "
             "without them, delete this resource and create it again"
         )
-    urls = [await _url(writer, snapshot, claim, pod) for claim, pod in pods.items()]
+    urls = [await _url(writer, snapshot, member, pod) for member, pod in pods.items()]
     if all(urls):
         if source := subject.first_backup:
             records_map = await _records_map_of(writer, subject.namespace, source.genesis_hash)
@@ -172,11 +173,11 @@ def advice(snapshot: KubeSnapshot, pod: Object, claim: str) -> str:
     )
 
 
-async def _url(writer: Writer, snapshot: KubeSnapshot, claim: str, pod: Object) -> str:
+async def _url(writer: Writer, snapshot: KubeSnapshot, member: str, pod: Object) -> str:
     """The reader's URL, or "" if the reader is still starting. Raises ActionError."""
     url = pod_url(pod, SERVE_PORT)
     if url and container_status(pod, backup.CONTAINER).get("ready") and not is_terminating(pod):
-        return f"{url}/backup#{claim}"  # `#claim` puts the volume's name into error messages
+        return f"{url}/backup#{member}"
     if problem := why_not_gone(pod):
         raise ActionError(problem)
     if is_terminating(pod):
@@ -188,6 +189,7 @@ async def _url(writer: Writer, snapshot: KubeSnapshot, claim: str, pod: Object) 
     if not why and has_ended(pod):
         why = "its Pod has ended"
     if why:
+        claim = snapshot.subject.former().claim(member)
         raise ActionError(
             f"the volume {claim} cannot be read: {why}. {advice(snapshot, pod, claim)}"
         )

@@ -4,8 +4,8 @@
 
 A volume may allow only one Pod at a time, so the members stop first. The new cluster's readers and
 restore Pod (recovery.py) then read the volumes, and the status shows what would be lost. Up to this
-point, no volume, key or record has changed. If the user removes the annotation, the old members
-start again.
+point, no volume, key or record has changed. If the user removes the annotation, or does not
+answer for `LAPSE_S`, the old members start again.
 
 The commit point is a single write: `status.recoveredFrom`. Kubernetes refuses that write if the
 resource has changed since we read the consent. After it, succession.py hands the resource's objects
@@ -25,7 +25,7 @@ from typing import Final, NoReturn
 import aiohttp
 from pydantic import ValidationError
 
-from dwcp_operator.cluster.freshness import is_renewal_due
+from dwcp_operator.cluster.freshness import is_renewal_due, seconds_between
 from dwcp_operator.cluster.observer import utc_now
 from dwcp_operator.errors import ActionError, RefusedError, UndecidedError
 from dwcp_operator.kube import (
@@ -40,9 +40,10 @@ from dwcp_operator.kube.admission import PodPolicy
 from dwcp_operator.kube.api import BACKUP, CONFIG_MAP, POD, POLICY, SECRET, SERVICE, ApiError
 from dwcp_operator.kube.causes import fault_of
 from dwcp_operator.kube.events import Events
-from dwcp_operator.kube.genesis_map import records_in, verified_history
+from dwcp_operator.kube.genesis_map import records_in
 from dwcp_operator.kube.job_progress import progress_of
 from dwcp_operator.kube.member_state import is_terminating
+from dwcp_operator.kube.nodes import NodeCache
 from dwcp_operator.kube.objects import storage
 from dwcp_operator.kube.objects.names import MEMBER_LABEL, Object, Subject, label
 from dwcp_operator.kube.objects.pod import PodSettings
@@ -55,6 +56,7 @@ from dwcp_operator.resource.backups import BackupSpec
 from dwcp_operator.resource.cluster import PAUSED_ANNOTATION, ClusterStatus
 from dwcp_operator.resource.manifest import first_problem
 from dwcp_operator.resource.recovery import (
+    LAPSE_S,
     RECOVER_ANNOTATION,
     SIDE_EFFECTS,
     TEXT_LENGTH_MAX,
@@ -69,10 +71,11 @@ from dwcp_operator.resource.sites import PolicyOrigin
 from dwcp_operator.status.cluster_status import has_quorum
 from dwcp_operator.status.events import EventReason
 from dwcp_operator.status.readiness import unusable
-from dwcp_protocol.cluster.verified_history import VerifiedHistory
+from dwcp_operator.status.sites import why_not_recover
 from dwcp_protocol.messages.records import EpochRecord
 
 _STOPPING: Final = "the members are stopping, so that their volumes can be read"
+_LAPSED: Final = "nobody has answered, so the old members run again. Repeat the request. It said"
 _SUMMARIES: Final[dict[Phase, str]] = {
     "Reading": "Preparing a recovery",
     "Failed": "Cannot recover",
@@ -99,6 +102,7 @@ class RecoveryRound:
     http: aiohttp.ClientSession
     pods: PodSettings
     access_mode: storage.AccessMode
+    nodes: NodeCache
     snapshot: KubeSnapshot
 
     async def run(self, *, has_observed: bool) -> KubeSnapshot | None:
@@ -122,6 +126,10 @@ class RecoveryRound:
                 await restore.remove(self.writer, self._subject.successor())
             if shown is not None:
                 await self._write(self._status.model_copy(update={"recovery": None}))
+            return self.snapshot
+        if shown is not None and self._has_lapsed(shown):
+            await restore.remove(self.writer, self._subject.successor())
+            await self._show("Refused", f"{_LAPSED}: {shown.message}")
             return self.snapshot
         if not is_under_way:
             # A refusal is final. Otherwise a forgotten annotation would stop all members at the
@@ -149,8 +157,12 @@ class RecoveryRound:
         kept = await self.writer.api.get(CONFIG_MAP, old.namespace, old.genesis_map)
         return kept if kept and is_ours(old, kept) else None
 
-    async def _history(self) -> VerifiedHistory | None:
-        return verified_history(await self._old_map())
+    def _has_lapsed(self, shown: RecoveryStatus) -> bool:
+        request = self._request
+        is_unanswered = shown.request == request.text and request.consent != shown.preview
+        if shown.phase not in ("Failed", "WaitingForConsent") or shown.since is None:
+            return False
+        return is_unanswered and seconds_between(shown.since, utc_now()) > LAPSE_S
 
     def _require_unpaused(self) -> None:
         if self._subject.cluster.paused:
@@ -162,7 +174,9 @@ class RecoveryRound:
         """Record whether the request is admitted, before any member stops."""
         try:
             self._check_needed()
-            await self._checked_successor()
+            new = await self._checked_successor()
+            if not self._subject.cluster.spec.hibernate:
+                room.check_nodes(await self.nodes.read(self.writer.api), new, self.pods)
         except ActionError as error:
             await self._show("Refused", _lasting_problem(error))
             return False
@@ -176,6 +190,8 @@ class RecoveryRound:
         if subject.cluster.paused:
             raise RefusedError(f"the cluster is paused: remove the annotation {PAUSED_ANNOTATION}")
         status = self._status
+        if refusal := why_not_recover(status):
+            raise RefusedError(refusal)
         states = {condition.type: condition.status for condition in status.conditions}
         if has_quorum(status) and states.get("Consistent") != "False":
             raise RefusedError(
@@ -198,6 +214,7 @@ class RecoveryRound:
             volumes_id=self.snapshot.cluster_with_data.cluster_id,
             members=await self._readable(list(filter(subject.has_named, last_members))),
             backup=backups[0] if backups else None,
+            cut=request.cut,
         )
         if request.genesis not in ("", source.genesis_hash):
             raise RefusedError(f"the genesis hash is {source.genesis_hash}: leave out --genesis")
@@ -225,7 +242,7 @@ class RecoveryRound:
             raise RefusedError(
                 f"the annotation {RECOVER_ANNOTATION} has the invalid option "
                 f"{request.unknown[0]!r}: use backup=NAME, without=MEMBER, accept-unproven, "
-                "store=NAME, genesis=HASH or accept=PREVIEW"
+                "until=INDEX, skip-commands-from=INDEX, store=NAME, genesis=HASH or accept=PREVIEW"
             )
         is_for_sites = len(request.backups) > 1 or request.store or request.genesis
         if is_for_sites and self._subject.cluster.spec.site is None:
@@ -262,15 +279,7 @@ class RecoveryRound:
                     f"the claim of {member} is being deleted, and its data is lost when the member "
                     f"stops. Take a backup first, and recover with --backup and --without {member}"
                 )
-        return tuple(await self._prefer_intact(readable))
-
-    async def _prefer_intact(self, members: list[str]) -> list[str]:
-        # Members that went back may have written a longer log since. It must not win against the
-        # log that has the lost writes.
-        history = await self._history()
-        if history is None or not history.went_back or self._request.backups:
-            return members
-        return [member for member in members if member not in history.lacking] or members
+        return tuple(readable)
 
     async def _stores(self) -> dict[str, Object]:
         """The cluster's DWCPBackups by name."""
@@ -346,10 +355,10 @@ class RecoveryRound:
             await self._show("Reading", message, progress=None if answer is None else answer.text)
             raise UndecidedError(message)
         if new.shares_in is not None:
-            await self._wait("Shared", _describe(source, preview, await self._history(), []))
+            await self._wait("Shared", _describe(source, preview, []))
         policy = new.cluster.spec.policy
         if self._request.consent != preview.id:
-            loss = _describe(source, preview, await self._history(), renewed)
+            loss = _describe(source, preview, renewed)
             if policy is not None:
                 records = await self._records()
                 notes = recovery_notes(policy.encoded(), records[-1] if records else None)
@@ -442,7 +451,12 @@ class RecoveryRound:
         progress: str | None = None,
     ) -> None:
         before = self._status
+        # A failed Pod is retried, so Reading and Failed alternate. That must not reset the time.
+        last = before.recovery
+        is_question = phase == "WaitingForConsent" and last is not None and last.preview != preview
+        is_new = last is None or last.request != self._request.text or is_question
         shown = RecoveryStatus(
+            since=last.since if last and not is_new else utc_now(),
             request=self._request.text,
             phase=phase,
             message=message[:TEXT_LENGTH_MAX],
@@ -502,33 +516,13 @@ def _lasting_problem(error: ActionError) -> str:
     return str(error)
 
 
-def _describe(
-    source: RecoverySource,
-    preview: restore.Preview,
-    history: VerifiedHistory | None,
-    renewed: list[str],
-) -> str:
-    volumes = f"the volumes of {', '.join(source.members)}"
-    if source.backup is None:
-        origin = volumes
-    else:
+def _describe(source: RecoverySource, preview: restore.Preview, renewed: list[str]) -> str:
+    origin = f"the volumes of {', '.join(source.members)}"
+    if source.backup is not None:
         files = source.site.files if source.site else (source.backup.file,)
-        origin = f"the backup {' and '.join(files)}"
-        if source.members:
-            origin += f", compared with {volumes}"
-    text = f"From {origin}: {preview.loss}"
-    if preview.origin.genesis.hex() != source.genesis_hash:
-        history = None  # each cluster numbers its entries from 1, so we cannot compare them
-    if history is not None and preview.origin.index < history.index:
-        text += f"; the cluster had reached at least entry {history.index}"
-    if history is not None and history.went_back:
-        if source.backup is not None:
-            text += f"; {history.doubt_about_backup}"
-        elif {*source.members} & {*history.lacking}:
-            text += f"; the history went back, so writes before entry {history.index} may be lost"
-        else:
-            text += "; the writes that other members accepted after they went back are lost"
-    text += f". Also, {SIDE_EFFECTS}"
+        compared = f", compared with {origin}" if source.members else ""
+        origin = f"the backup {' and '.join(files)}{compared}"
+    text = f"From {origin}: {preview.loss}. Also, {SIDE_EFFECTS}"
     if renewed:
         text += f". These lost, revoked or rotated keys will be replaced: {', '.join(renewed)}"
     return text

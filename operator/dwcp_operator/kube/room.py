@@ -1,4 +1,4 @@
-"""Checks that the namespace's ResourceQuotas have room for a recovered cluster.
+"""Checks that the nodes and the namespace's ResourceQuotas have room for a recovery.
 
 A dry run tests only one object, so we add up the objects ourselves. A quota with scopes applies
 only to some objects, and we leave it to the dry run.
@@ -14,13 +14,25 @@ from typing import Final
 
 from dwcp_operator.errors import RefusedError
 from dwcp_operator.kube.api import CLAIM, Kind, KubeApi
-from dwcp_operator.kube.objects import storage
+from dwcp_operator.kube.nodes import KubeNode
+from dwcp_operator.kube.objects import backup, storage
 from dwcp_operator.kube.objects.names import Subject
 from dwcp_operator.kube.objects.pod import PodSettings, pod
 from dwcp_operator.kube.objects.resources import quota_share
 from dwcp_operator.resource.rules import amount
 
 _QUOTA: Final = Kind("v1", "ResourceQuota")
+
+
+def check_nodes(nodes: Mapping[str, KubeNode], new: Subject, settings: PodSettings) -> None:
+    """Check that some node accepts the Pods of a recovery. `nodes` is empty if we may not know."""
+    for job in (backup.restore_pod(new, settings), backup.reader_pod(new, "volume", settings)):
+        if nodes and not any(node.suits(job["spec"]) for node in nodes.values()):
+            raise RefusedError(
+                "no ready node accepts the Pods that read the data: check the nodes' taints, and "
+                "the selectors and tolerations in spec.jobPodTemplate. If an autoscaler will add "
+                "such a node, hibernate the cluster first, which skips this check"
+            )
 
 
 async def check_storage(api: KubeApi, new: Subject, access_mode: storage.AccessMode) -> None:

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -30,7 +30,9 @@ import msgspec
 from dwcp.proofs.trust_sources import load_history
 from dwcp_maintenance.admin.directory import Warn, load_admin_key, load_chain, load_genesis
 from dwcp_maintenance.backups.errors import BackupError
+from dwcp_maintenance.backups.pool.trial import NO_CUT, Cut
 from dwcp_maintenance.backups.replay import Verified
+from dwcp_maintenance.backups.retention import read_history
 from dwcp_maintenance.backups.sources import Sources
 from dwcp_maintenance.backups.volumes import ENTRY_S_MAX
 from dwcp_operator.cluster.changes import Emit
@@ -62,12 +64,12 @@ from dwcp_operator.resource.cluster import (
 )
 from dwcp_operator.status.cluster_status import available_reason
 from dwcp_operator.status.readiness import inconsistency_in
-from dwcp_protocol.cluster.verified_history import HISTORY_FILE, VerifiedHistory
+from dwcp_operator.status.sites import why_not_recover
 from dwcp_protocol.messages.epoch_chain import RecordChain
 from dwcp_protocol.messages.quorum import quorum
-from dwcp_protocol.messages.records import EpochRecord, Origin
+from dwcp_protocol.messages.records import Origin
 from dwcp_protocol.trusted_history import TrustedHistory
-from dwcp_replica.store.backup.loss import Loss
+from dwcp_replica.node.stopped_member import is_volume, volumes_in
 from dwcp_runtime.files.atomic import pieces_of, replacing
 from dwcp_runtime.files.large_files import PacedWriter
 from dwcp_runtime.identity import Ed25519Signer, KeyFileError
@@ -104,6 +106,7 @@ class Request:
     machines: Sequence[str] = ()
     accepts_unproven: bool = False
     entry_s_max: float = ENTRY_S_MAX
+    cut: Cut = NO_CUT
     on_progress: OnProgress = ignore_progress
 
     def sources(self, trusted: TrustedHistory) -> Sources:
@@ -114,6 +117,7 @@ class Request:
             self.key,
             accepts_unproven=self.accepts_unproven,
             entry_s_max=self.entry_s_max,
+            cut=self.cut,
             on_progress=self.on_progress,
         )
 
@@ -220,7 +224,7 @@ def is_unfinished(layout: Layout) -> bool:
 
 
 def _has_served(layout: Layout) -> bool:
-    history = _verified_history(layout)
+    history = read_history(layout.root)
     return history is not None and history.index > 0
 
 
@@ -251,8 +255,10 @@ def check_not_repeated(layout: Layout, origin: Origin) -> None:
 
 
 def check_no_quorum(layout: Layout, warn: Warn) -> None:
-    """Raise QuorumAliveError if a quorum serves the right data. Can also raise AdminError."""
-    history = _verified_history(layout)
+    """Raise QuorumAliveError if a quorum serves the right data. Can also raise other errors."""
+    if refusal := why_not_recover(read_status(layout)):
+        raise RefusedChangeError(refusal)
+    history = read_history(layout.root)
     if not layout.genesis.exists() or (history is not None and history.went_back):
         return
     chain = load_chain(layout.root, warn)
@@ -287,20 +293,6 @@ async def check_members(chain: RecordChain) -> None:
         )
 
 
-def _verified_history(layout: Layout) -> VerifiedHistory | None:
-    """How far the supervisor has seen the log get. Raises RefusedChangeError."""
-    file = layout.root / HISTORY_FILE
-    try:
-        return msgspec.json.decode(file.read_bytes(), type=VerifiedHistory)
-    except FileNotFoundError:
-        return None
-    except msgspec.DecodeError as error:
-        raise RefusedChangeError(
-            f"{file} is damaged ({error}): delete it, and move away any volume that was restored "
-            "from a snapshot"
-        ) from None
-
-
 # --- read ----------------------------------------------------------------------------------------
 
 
@@ -324,54 +316,19 @@ def _read(layout: Layout, draft: Path, request: Request) -> Successor:
     return Successor(verified, origin, manifest, dropped_keys(layout, stored, chain))
 
 
-def _volumes_left(layout: Layout, records: Iterable[EpochRecord]) -> list[Path]:
-    """The volumes of these records' members. A replica that never got to join does not count."""
-    volumes = {layout.volume(member.name) for record in records for member in record.members}
-    return sorted(volume for volume in volumes if any(volume.glob("*")))
-
-
 def read_data(layout: Layout, sources: Sources, backups: Sequence[str], draft: Path) -> Verified:
-    """Read the volumes and backups. Add the losses that only the supervisor knows about."""
-    history = _verified_history(layout)
-    records = list(load_chain(layout.root, sources.warn).records) if layout.genesis.exists() else []
-    volumes = [layout.members] if _volumes_left(layout, records) else []
+    """Read the backups, and the volumes if a member has left one."""
+    records = load_chain(layout.root, sources.warn).records if layout.genesis.exists() else ()
+    names = {member.name for record in records for member in record.members}
+    # A replica that never got to join may have a volume too, but that alone does not count.
+    volumes = volumes_in(layout.members) if any(map(is_volume, map(layout.volume, names))) else []
     if not volumes and not backups:
         raise BackupError(
             f"no volume is left in {layout.members}: name a backup with "
             "`dwcp recover --backup FILE`"
         )
-    losses = []
-    # Members that went back may have written a longer log since. It must not win against the log
-    # that has the lost writes.
-    if history is not None and history.went_back and not backups:
-        present = _volumes_left(layout, records[-1:])
-        intact = [volume for volume in present if volume.name not in history.lacking]
-        left_out = [volume.name for volume in present if volume not in intact]
-        if intact and left_out:
-            volumes = intact
-            sources.warn(
-                f"only {', '.join(map(str, intact))} may have the lost writes. To use the other "
-                "volumes instead, stop the cluster and move these away"
-            )
-            text = f"the writes that {', '.join(left_out)} accepted after they went back are lost"
-            losses.append(Loss("volumes-went-back", len(left_out), text))
-        elif left_out:
-            text = f"the history went back, so writes before entry {history.index} may be lost too"
-            losses.append(Loss("history-went-back", history.index, text))
-    verified = sources.recover([str(volume) for volume in volumes], backups, draft)
-    # Each cluster numbers its entries from 1, so a predecessor's indexes cannot be compared.
-    is_predecessor = bool(records) and verified.origin.genesis != records[0].hash()
-    if history is not None and not is_predecessor:
-        losses += _known_losses(history, verified.origin, is_backup=bool(backups))
-    return replace(verified, losses=(*verified.losses, *losses))
-
-
-def _known_losses(history: VerifiedHistory, origin: Origin, *, is_backup: bool) -> Iterator[Loss]:
-    if origin.index < history.index:
-        text = f"the cluster had reached at least entry {history.index}"
-        yield Loss("reached", history.index, text)
-    if is_backup and history.went_back:
-        yield Loss("history-went-back", history.index, history.doubt_about_backup)
+    sources = replace(sources, history=read_history(layout.root))
+    return sources.recover([str(volume) for volume in volumes], backups, draft)
 
 
 def next_manifest(
@@ -426,7 +383,9 @@ def _is_usable_key(file: Path, chain: RecordChain) -> bool:
 
 def _fingerprint(layout: Layout) -> dict[Path, tuple[int, int]]:
     """The size and the modification time of the files that can change a recovery's result."""
-    files = [layout.manifest, layout.cluster_file, layout.epochs, *layout.members.rglob("*")]
+    files = [layout.manifest, layout.cluster_file, layout.epochs]
+    for pattern in ("*/*", "*/wal/*", "*/state/live/*"):  # unlike `rglob`, this follows links
+        files += layout.members.glob(pattern)
     fingerprint = {}
     for file in files:
         with suppress(OSError):  # running members delete files, and a broken disk may not answer

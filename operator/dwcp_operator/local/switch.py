@@ -11,6 +11,9 @@ Before the commit, the old cluster is intact, and the scratch folder can be dele
 `dwcp up` and `dwcp recover` call `finish`, which continues wherever it was interrupted. It writes
 no data, so it needs almost no disk space.
 
+A volume on a disk of its own cannot be moved. Its files go into a folder on that disk, and
+`former/` gets a link to this folder.
+
 A former cluster has no cluster.json, so `dwcp up` cannot start it.
 """
 
@@ -43,6 +46,7 @@ from dwcp_operator.resource.cluster import DWCPCluster
 from dwcp_protocol.cluster.last_backup import LAST_BACKUP_FILE
 from dwcp_protocol.cluster.verified_history import HISTORY_FILE
 from dwcp_protocol.messages.records import CLUSTER_ID_BYTES, Origin
+from dwcp_replica.durable.datadir import BEFORE_RECOVERY
 from dwcp_runtime import system
 from dwcp_runtime.files.atomic import make_directory, replace_file, sync_directory
 from dwcp_runtime.files.gitignore import ignore_data_directory
@@ -58,6 +62,7 @@ class _Plan(msgspec.Struct, frozen=True):
 
     former: str
     retire: list[str]
+    own_disks: list[str] = msgspec.field(default_factory=list)
 
 
 @contextmanager
@@ -105,22 +110,33 @@ def check_movable(layout: Layout, dropped_keys: Iterable[Path] = ()) -> None:
     if former.exists():
         raise RefusedChangeError(f"{former} is needed for the old volumes: move it away")
     moved = [*_retired(layout, dropped_keys), layout.manifest, layout.cluster_file]
-    parents = {path.parent for path in moved} - {layout.root}
-    # A volume would move with its parent, but the next boot would mount it for a new member.
-    volumes = list(layout.members.glob("*"))
-    folders = [layout.recovery, layout.former, layout.members, *parents, *volumes]
-    # `is_mount` misses a bind mount within one file system.
-    mounts = {Path(mount.mountpoint) for mount in psutil.disk_partitions(all=True)}
-    for path in (*folders, *moved):
-        is_elsewhere = path in folders and (path.is_symlink() or path.is_mount())
-        if is_elsewhere or path.resolve() in mounts:
+    folders = {layout.recovery, layout.former, *(path.parent for path in moved)}
+    for path in (*folders - {layout.root, layout.members}, *moved):
+        if _is_mounted(path) or (path in folders and path.is_symlink()):
             raise RefusedChangeError(
                 f"{path} is a link or a mount point, so the old cluster cannot be moved to "
                 f"{former}: run `dwcp down {layout.flag}`, copy the content, remove the link or "
                 "the mount for good, and put the copy in its place"
             )
-        if path not in volumes and path.is_dir() and not os.access(path, os.W_OK):
+    for path in (*folders, *moved, *_on_own_disks(layout)):
+        if path.is_dir() and not os.access(path, os.W_OK):
             raise RefusedChangeError(f"the recovery must change {path}: make it writable")
+
+
+def _is_mounted(path: Path) -> bool:
+    # `is_mount` misses a bind mount within one file system.
+    mounts = {Path(mount.mountpoint) for mount in psutil.disk_partitions(all=True)}
+    return path.is_mount() or path.resolve() in mounts
+
+
+def _on_own_disks(layout: Layout) -> list[Path]:
+    """The volumes that must stay where they are. The new members then use the same disks."""
+
+    def is_elsewhere(path: Path) -> bool:
+        return path.is_symlink() or _is_mounted(path)
+
+    volumes = filter(Path.is_dir, sorted(layout.members.glob("*")))
+    return [volume for volume in volumes if is_elsewhere(volume) or is_elsewhere(layout.members)]
 
 
 def stage(
@@ -151,7 +167,13 @@ def stage(
     names = [str(path.relative_to(layout.root)) for path in _retired(layout, dropped_keys)]
     for parent in {(old.root / name).parent for name in names}:
         make_directory(parent, 0o700)
-    plan = _Plan(str(former_folder(layout).relative_to(layout.root)), names)
+    former = former_folder(layout)
+    own_disks = _on_own_disks(layout)
+    make_directory(old.members, 0o700)
+    for volume in own_disks:
+        old.volume(volume.name).symlink_to(volume.resolve() / BEFORE_RECOVERY / former.name)
+    sync_directory(old.members)
+    plan = _Plan(str(former.relative_to(layout.root)), names, [disk.name for disk in own_disks])
     replace_file(layout.recovery / _STAGED_PLAN, msgspec.json.encode(plan))
 
 
@@ -161,7 +183,7 @@ def _retired(layout: Layout, dropped_keys: Iterable[Path]) -> list[Path]:
     if layout.next_admin_key.exists():
         keys += [layout.admin_key, layout.next_admin_key]
     return [
-        layout.members,
+        *sorted({*layout.members.glob("*")} - {*_on_own_disks(layout)}),
         layout.genesis,
         layout.record,
         layout.epochs,
@@ -218,8 +240,14 @@ def finish(layout: Layout) -> None:
     old = layout.recovery / _OLD
     if old.exists():
         for name in plan.retire:
-            if (layout.root / name).exists():
+            if os.path.lexists(layout.root / name):
                 _move(layout.root / name, old / name)
+        for volume in map(layout.volume, plan.own_disks):
+            kept = volume / BEFORE_RECOVERY / Path(plan.former).name
+            make_directory(kept.parent, 0o700)
+            make_directory(kept, 0o700)
+            for entry in {*volume.iterdir()} - {kept.parent, volume / "lost+found"}:
+                _move(entry, kept / entry.name)
         _move(old, layout.root / plan.former)
     for file in sorted((layout.recovery / _NEW).iterdir()):
         _move(file, layout.root / file.name)

@@ -67,6 +67,15 @@ class Notices:
         """The site's notice."""
         return self.heard.get(site.key, Heard()).notice
 
+    def has_recovered_without_us(self, site: Site) -> bool:
+        """True if the site wants a new cluster from another backup, of which we are no part."""
+        notice = self.of(site)
+        agreed = self.standing.agreed
+        if agreed is None or notice is None or notice.policy is None:
+            return False
+        is_new = notice.policy.origin not in (None, agreed.origin)
+        return is_new and self.standing.line_in(notice.policy) is None
+
     def problem(self, site: Site) -> str | None:
         """Return why a site cannot take part in our policy, or None if it can.
 

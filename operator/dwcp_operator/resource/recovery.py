@@ -24,6 +24,8 @@ SIDE_EFFECTS: Final = (
     "programs stop working until they are restarted with the new cluster's files"
 )
 """What every recovery costs. The user must read this before they agree."""
+LAPSE_S: Final = 900
+"""A request that waits for its user is given up after this time, and the members start again."""
 TEXT_LENGTH_MAX: Final = 3000
 """A text must fit into a condition's message, together with the advice that follows it."""
 
@@ -60,6 +62,8 @@ class RecoveryRequest:
     """The DWCPBackup into whose volume or bucket a site writes its file for the other sites."""
     genesis: str = ""
     """The old genesis hash, for a site that has no records."""
+    cut: tuple[str, ...] = ()
+    """The options `until=INDEX` and `skip-commands-from=INDEX`."""
     consent: str = ""
     """The id of the preview that the user has accepted."""
     unknown: tuple[str, ...] = ()
@@ -80,6 +84,8 @@ class RecoveryRequest:
                     request = replace(request, genesis=digits)
                 case ["without", member]:
                     request = replace(request, without=(*request.without, member))
+                case ["until" | "skip-commands-from", index] if re.fullmatch("[0-9]{1,18}", index):
+                    request = replace(request, cut=(*request.cut, option))
                 case ["accept-unproven"]:
                     request = replace(request, accepts_unproven=True)
                 case ["accept", preview]:
@@ -100,7 +106,7 @@ class RecoveryRequest:
         parts += [f"without={member}" for member in self.without]
         if self.accepts_unproven:
             parts.append("accept-unproven")
-        return ",".join((*parts, *self.unknown))
+        return ",".join((*parts, *self.cut, *self.unknown))
 
     def accepting(self, preview: str) -> str:
         """The annotation's value that accepts this preview."""
@@ -121,6 +127,8 @@ class RecoveryStatus(Model):
     preview: str | None = None
     """Identifies the result that `message` describes. To accept it, add `,accept=PREVIEW` to the
     annotation."""
+    since: str | None = None
+    """When the operator began to read, or to wait for the consent."""
 
 
 class RecoveryBackup(BackupStore):
@@ -162,6 +170,8 @@ class RecoverySource(Model):
     """The former members whose volumes are read."""
     backup: RecoveryBackup | None = None
     """The backup that supplies the data. Absent: the volumes supply it."""
+    cut: Annotated[tuple[str, ...], Field(strict=False)] = ()
+    """The options that leave out a part of the volumes' log."""
     preview: str = ""
     """The id of the accepted preview."""
     site: SiteSource | None = None

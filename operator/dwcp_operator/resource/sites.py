@@ -267,6 +267,8 @@ class SiteStatus(Model):
     report these times."""
     problem: str | None = None
     """A problem with the site, such as a policy that differs from ours."""
+    has_recovered: bool | None = None
+    """True if the site says that it has recovered this cluster without our site."""
 
 
 class PolicyStatus(Model):

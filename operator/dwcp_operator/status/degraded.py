@@ -123,7 +123,8 @@ def _unreachable(members: list[MemberObserved]) -> str:
 
 def _may_hang(member: MemberObserved) -> bool:
     has_node = member.node_state in (None, NodeState.READY)
-    return member.running and has_node and not member.answers and member.cause is None
+    is_silent = member.running and not member.answers and member.unready_for_ms > REJOIN_MS_MAX
+    return is_silent and has_node and member.cause is None
 
 
 def _fault(seen: Situation) -> Problem | None:

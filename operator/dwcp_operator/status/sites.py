@@ -29,6 +29,7 @@ from dwcp_operator.status.phrases import listed
 from dwcp_operator.status.situation import Situation
 from dwcp_operator.status.verdict import Reason, Verdict
 from dwcp_protocol.cluster.site_rules import approvals_missing, dominance, veto
+from dwcp_protocol.messages.quorum import faults
 from dwcp_protocol.messages.records import Origin
 from dwcp_protocol.messages.sites import Policy, Site, Sites
 from dwcp_protocol.messages.status import plain
@@ -94,7 +95,23 @@ def independence(policy: Policy | None) -> Verdict:
 def _site(site: Site, seen: Situation, notices: Notices) -> SiteStatus:
     notice = notices.of(site)
     version = notice.policy.version if notice and notice.policy else None
-    return site_status(site, notices.standing.sites, seen, version, notices.problem(site))
+    status = site_status(site, notices.standing.sites, seen, version, notices.problem(site))
+    has_recovered = notices.has_recovered_without_us(site)
+    return status.model_copy(update={"has_recovered": has_recovered or None})
+
+
+def why_not_recover(status: ClusterStatus | None) -> str | None:
+    """Advice for a site whose cluster has a successor. One hostile site cannot cause it."""
+    sites = (status and status.sites) or ()
+    successors = [site for site in sites if site.has_recovered]
+    member_count = sum(len(site.members) for site in sites)
+    if sum(len(site.members) for site in successors) <= faults(member_count):
+        return None
+    return (
+        f"join the cluster that {listed([site.name for site in successors])} have recovered "
+        "without this site. A second recovery would give out the same revisions again. See "
+        f"{HOW_TO}#if-the-others-have-recovered-without-you"
+    )
 
 
 def site_status(

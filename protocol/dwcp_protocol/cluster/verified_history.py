@@ -35,11 +35,3 @@ class VerifiedHistory(Struct, frozen=True, kw_only=True, rename="camel"):
     def query(self) -> HistoryQuery:
         """The query that asks a member for its hashes at this position."""
         return HistoryQuery(self.epoch, self.index)
-
-    @property
-    def doubt_about_backup(self) -> str:
-        """A warning for a recovery, because the newest backup may be from the wrong history."""
-        return (
-            "if the backup was taken after the history went back, writes before entry "
-            f"{self.index} may be lost too"
-        )

@@ -73,7 +73,11 @@ _REMOVED: Final = "removed.json"
 _WAL: Final = "wal"
 _LOG_OPENED: Final = "log-opened"
 _KEYS: Final = ("identity.key", "tls.key", "tls.crt")
-_BEFORE_MEMBER: Final = frozenset({_LOCK, _REFUSALS, _WAL, *_KEYS, GITIGNORE, "lost+found"})
+BEFORE_RECOVERY: Final = "before-recovery"
+"""The folder in which a recovery keeps the old member's files, if it cannot move the volume."""
+_BEFORE_MEMBER: Final = frozenset(
+    {_LOCK, _REFUSALS, _WAL, *_KEYS, GITIGNORE, "lost+found", BEFORE_RECOVERY}
+)
 """The files that may exist after an interrupted first start."""
 _REPLACE: Final = "replace this member under a new name, with an empty directory"
 

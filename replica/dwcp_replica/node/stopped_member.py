@@ -7,7 +7,6 @@ The volume may hold the last copy of the data, and may be mounted read-only, so 
 from __future__ import annotations
 
 import errno
-import shutil
 import struct
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -23,7 +22,7 @@ from dwcp_replica.durable.faults import ForeignDirectory
 from dwcp_replica.durable.files import NO_SPACE
 from dwcp_replica.durable.pieces import Piece, PieceKind, damage
 from dwcp_replica.durable.rekey import KEY, MEMBER, NEXT
-from dwcp_replica.durable.salvage import log_pieces, state_pieces, within_one_bit
+from dwcp_replica.durable.salvage import has_whole_log, log_pieces, state_pieces
 from dwcp_replica.durable.state_files import has_saved_header, restore_header
 from dwcp_replica.node.results_file import ResultsFile
 from dwcp_runtime.files.atomic import pieces_of
@@ -34,6 +33,10 @@ from dwcp_runtime.identity import Ed25519Signer
 DOCUMENT_FILES: Final = ("documents.db", "documents.db-wal")
 SMALL_STATE_BYTES_MAX: Final = 64 * 1024**2
 """A small state is copied and read at once, which works even while its member is writing."""
+_SEED_BYTES: Final = 32
+_FILE_BYTES_MAX: Final = 64 * 1024**3
+_CONTENT_BYTES_MAX: Final = 1024**3
+"""No member writes a larger file, and these limits keep a hostile one from using up the machine."""
 _STATE_FILE: Final = "state/live/data.mdb"
 _OUR_ERRORS: Final = frozenset({*NO_SPACE, errno.ENOMEM, errno.EAGAIN, errno.EMFILE, errno.ENFILE})
 """The volume is not to blame for these errors, so they must not cost any of its data."""
@@ -63,27 +66,10 @@ def signers_on(volume: Path) -> list[Signer]:
     signers: list[Signer] = []
     for name in (KEY, NEXT):
         with suppress(OSError, ValueError):
-            signers.append(_signer(volume, _regular(volume / name).read_bytes()))
+            seed = bytes.fromhex(_content(volume / name).decode())
+            if len(seed) == _SEED_BYTES:
+                signers.append(Ed25519Signer(seed))
     return signers
-
-
-def _signer(volume: Path, stored: bytes) -> Signer:
-    """Decode a key file, and repair it if member.json shows how. Raises ValueError."""
-    with suppress(OSError):
-        member = _regular(volume / MEMBER).read_bytes()
-        for variant in within_one_bit(stored):
-            with suppress(ValueError):
-                signer = _decode_key(variant)
-                if signer.public_key.hex().encode() in member:
-                    return signer
-    return _decode_key(stored)
-
-
-def _decode_key(text: bytes) -> Signer:
-    seed = bytes.fromhex(text.decode())
-    if len(seed) != 32:
-        raise ValueError("a key has 32 bytes")
-    return Ed25519Signer(seed)
 
 
 def pieces_on(volume: Path) -> Iterator[Piece]:
@@ -101,6 +87,8 @@ def pieces_on(volume: Path) -> Iterator[Piece]:
     segments = sorted(volume.glob("wal/*.seg"))
     if not segments:
         yield damage("the log is missing")
+    elif has_whole_log(volume / "wal", _content):
+        yield Piece("whole-log")
     readers: dict[Path, Callable[[Path], Iterator[Piece]]] = {
         volume / GENESIS_FILE: _genesis,
         **dict.fromkeys(segments, _segment),
@@ -129,22 +117,28 @@ def _read(path: Path, read: Callable[[Path], Iterator[Piece]]) -> Iterator[Piece
         yield damage(f"{path.name} cannot be read: {error.strerror}")
 
 
-def _regular(path: Path) -> Path:
+def _regular(path: Path, size_bytes_max: int = _FILE_BYTES_MAX) -> Path:
     """Refuse links and devices: a link to /dev/zero would be copied until the disk is full.
 
     The file's folder may be a link, because some users keep the log on another disk.
     """
     if path.is_symlink() or not path.is_file():
         raise OSError(errno.EINVAL, "it is not a regular file")
+    if path.stat().st_size > size_bytes_max:
+        raise OSError(errno.EFBIG, "it is too large")
     return path
 
 
+def _content(path: Path) -> bytes:
+    return _regular(path, _CONTENT_BYTES_MAX).read_bytes()
+
+
 def _genesis(path: Path) -> Iterator[Piece]:
-    yield Piece("genesis", path.read_bytes())
+    yield Piece("genesis", _content(path))
 
 
 def _segment(path: Path) -> Iterator[Piece]:
-    return log_pieces(path.name, path.read_bytes())
+    return log_pieces(path.name, _content(path))
 
 
 def _state(path: Path) -> Iterator[Piece]:
@@ -158,7 +152,7 @@ def _state(path: Path) -> Iterator[Piece]:
 def _large_table(path: Path, table: PieceKind) -> Iterator[Piece]:
     state = path.parent.parent
     with suppress(OSError):
-        _regular(state / "header")
+        _regular(state / "header", _CONTENT_BYTES_MAX)
         if has_saved_header(state):
             return state_pieces(path.parent, table)
     return _tables_of_copy(path, table)
@@ -172,12 +166,13 @@ def _tables_of_copy(path: Path, *tables: PieceKind) -> Iterator[Piece]:
         copy_gradually(pieces_of(path), live / path.name)
         # Undo an unsynced commit, as a member does at startup. If that fails, read on.
         with suppress(OSError, struct.error):
-            shutil.copyfile(_regular(state / "header"), scratch / "header")
+            (scratch / "header").write_bytes(_content(state / "header"))
             restore_header(scratch)
         yield from state_pieces(live, *tables)
 
 
 def _marks(path: Path) -> Iterator[Piece]:
+    _regular(path, _CONTENT_BYTES_MAX)
     yield Piece("marks", msgspec.msgpack.encode(ResultsFile(path.parent).read(0)))
 
 

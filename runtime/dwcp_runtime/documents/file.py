@@ -102,6 +102,13 @@ class DocumentFile:
             self._db.executescript(_SCHEMA)
             on_failure.pop_all()
 
+    def check_schema(self) -> None:
+        """Raise DocumentFileError if a query could run code from the file, which may never end."""
+        with _as_file_errors(self.path):
+            rows = self._db.execute("SELECT type, rootpage FROM sqlite_master").fetchall()
+        if not all(kind in ("table", "index") and page for kind, page in rows):
+            raise DocumentFileError(f"{self.path} has a view, a trigger or a virtual table")
+
     def load(self, rules: Rules) -> Loaded:
         """Read all documents. Raises DocumentFileError."""
         store = DocumentStore(rules)

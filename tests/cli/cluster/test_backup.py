@@ -200,7 +200,9 @@ def test_the_data_survives_an_entry_that_never_ends(
         assert "Loss" not in output, "a timeout must not make an entry count as stuck"
         assert contents(old / "members") == before
 
-        output = dwcp("recover", "--data", old, "--entry-timeout", 1, "--timeout", 200, "--yes")
+        output = dwcp("recover", "--data", old, "--entry-timeout", 1, "--yes", code=1)
+        assert output.strip().endswith(f"--skip-commands-from {stuck}")
+        output = dwcp("recover", "--data", old, "--skip-commands-from", stuck, "--yes")
         assert f"commands from entry {stuck}" in output
         metadata = yaml.safe_load((old / "manifest.yaml").read_text())["metadata"]
         assert metadata["annotations"].pop("dwcp.dev/last-applied"), "the user's file is known"

@@ -14,8 +14,8 @@ from support.rescue.bit_flips import BitFlips
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
-CLUSTERS = 50
-TRIALS_PER_CLUSTER = 4
+CLUSTERS = 40
+TRIALS_PER_CLUSTER = 5
 """Few, because the supervisor waits twice as long before each further restart."""
 
 

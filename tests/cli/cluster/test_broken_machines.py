@@ -73,6 +73,9 @@ def recover(local: Local, acknowledged: dict[bytes, int], *, may_end_early: bool
     """
     local.wait("advice", lambda: "`dwcp recover" in local.condition("Available")["message"])
     done = local.dwcp("recover", "--yes", "--entry-timeout=2s")
+    if advice := re.search(r"--skip-commands-from \d+", done.stderr):
+        assert done.returncode == 1, "--yes must not leave out commands"
+        done = local.dwcp("recover", "--yes", *advice[0].split())
     assert done.returncode == 0, done.stderr
     assert "check the keys" not in done.stderr
     local.wait("health", lambda: local.status()["summary"] == "Healthy")

@@ -193,7 +193,7 @@ def test_a_recovered_cluster_that_breaks_is_not_just_restarted(
     stopped.wait("an entry", lambda: history.exists() and json.loads(history.read_text())["index"])
     stopped.here("down")
     asyncio.run(read_only_platform(layout).serve_backup())  # as for a member that stays silent
-    assert "any later writes are lost" in stopped.refused("recover")
+    assert "have every acknowledged write" in stopped.refused("recover")
 
     shutil.rmtree(layout.members)
     backup = (f"--backup={original / 'backups'}", f"--key-file={original / 'key'}")
@@ -260,7 +260,7 @@ def test_the_supervisor_learns_the_cluster_version_of_the_data(stopped: Local) -
 def test_a_refusal_changes_nothing(stopped: Local, monkeypatch: pytest.MonkeyPatch) -> None:
     before = contents(stopped.root)
     question = stopped.refused("recover")
-    assert "any later writes are lost" in question
+    assert "have every acknowledged write" in question
     assert "drops the history of all keys" in question
     with switch.claim(Layout(stopped.root)) as draft:
         assert "another recovery" in stopped.refused("recover", "--yes")
@@ -343,7 +343,7 @@ def test_a_kill_at_any_step_leaves_the_old_cluster_or_the_new_one(
         )
 
 
-@pytest.mark.parametrize("name", ["members", "members/single-0", "clients", "manifest.yaml"])
+@pytest.mark.parametrize("name", ["clients", "manifest.yaml"])
 def test_a_bind_mount_is_refused_before_any_change(stopped: Local, name: str) -> None:
     unshare = ["unshare", "--map-root-user", "--mount"]
     if not shutil.which("unshare") or subprocess.call([*unshare, "true"]) != 0:
@@ -358,16 +358,20 @@ def test_a_bind_mount_is_refused_before_any_change(stopped: Local, name: str) ->
     assert contents(stopped.root) == before
 
 
-def test_a_copy_can_replace_a_linked_volume(stopped: Local, tmp_path: Path) -> None:
+@pytest.mark.parametrize("linked", ["members/single-0", "members"])
+def test_a_member_keeps_its_own_disk(stopped: Local, tmp_path: Path, linked: str) -> None:
+    link = stopped.root / linked
+    link.symlink_to(link.rename(tmp_path / "disk"))
     volume = Layout(stopped.root).volume("single-0")
-    elsewhere = volume.rename(tmp_path / "elsewhere")
-    volume.symlink_to(elsewhere)
-    assert "`dwcp down" in stopped.refused("recover", "--yes")
-    stopped.here("down")
-    volume.unlink()
-    shutil.copytree(elsewhere, volume)
-    stopped.ok("recover", "--yes")
-    assert balance(stopped) == "3"
+    for count in (1, 2):
+        before = (volume / "identity.key").read_bytes()
+        stopped.ok("recover", "--yes")
+        assert balance(stopped) == "3"
+        stopped.here("down")
+        assert link.is_symlink()
+        kept = [key.read_bytes() for key in stopped.root.glob("former/*/members/*/identity.key")]
+        assert before in kept
+        assert len(kept) == count
 
 
 def test_a_new_volume_is_lost_before_the_genesis_is_signed(stopped: Local) -> None:

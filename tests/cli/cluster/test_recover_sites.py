@@ -6,8 +6,10 @@ import json
 import secrets
 import shutil
 from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
 from pathlib import Path
 
+import psutil
 import pytest
 
 from dwcp_maintenance.admin.directory import load_genesis
@@ -15,6 +17,7 @@ from dwcp_operator.local.errors import RefusedChangeError
 from dwcp_operator.local.layout import open_layout
 from dwcp_operator.local.restore import check_backup
 from dwcp_operator.resource.cluster import ClusterSpec
+from support.cli.local import left_running
 from support.cli.sites import NAMES, Site, Sites, agree, local_sites, policy_of, with_documents
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
@@ -141,3 +144,23 @@ def test_sites_have_only_keys_and_a_backup_and_later_mix_up_files(
     paris.ok("recover", *files, key, "--yes")
     check_recovered(three)
     assert "later" in paris.here("get", "shared/c")
+
+
+def test_sites_that_wake_up_after_a_recovery_found_no_second_cluster(sites: Sites) -> None:
+    paris, ohio, tokyo, perth = sites.found()
+    genesis = load_genesis(paris.root).record.hash().hex()
+    frozen = [psutil.Process(pid) for site in (tokyo, perth) for pid in left_running(site.root)]
+    with ExitStack() as asleep:
+        for process in frozen:
+            process.suspend()
+            asleep.callback(process.resume)
+        files = [site.share_backup() for site in (paris, ohio)]
+        three = [paris, ohio, sites.add("lima")]
+        for site in three:
+            site.spec["policy"] = policy_of(three, allowVeto=True)
+            site.ok("recover", "-f", site.manifest(), *files, "--genesis", genesis, "--yes")
+    advice = "have recovered without this site"
+    tokyo.wait("advice", lambda: advice in tokyo.condition("Available")["message"], 60)
+    assert "dwcp recover" not in tokyo.condition("Available")["message"]
+    assert advice in tokyo.refused("recover")
+    assert advice in tokyo.refused("recover", *files, "--yes")

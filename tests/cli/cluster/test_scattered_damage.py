@@ -8,7 +8,7 @@ import pytest
 
 from dwcp import SyncClient
 from dwcp_replica.node.stopped_member import volumes_in
-from support.cli.local import local_cluster
+from support.cli.local import local_cluster, manifest_with
 
 pytestmark = [pytest.mark.slow, pytest.mark.faults, pytest.mark.timeout(240)]
 
@@ -16,27 +16,15 @@ VALUES = {b"k/%04d" % number: b"value-%04d" % number for number in range(130)}
 """Enough for a checkpoint."""
 
 
-@pytest.mark.parametrize(
-    ("spec", "damaged"),
-    [("mode: Datacenter", "state/live/data.mdb"), ("replicas: 1, trust: Crash", "wal/*.seg")],
-    ids=["four-states", "single-log"],
-)
-def test_a_flipped_bit_on_every_volume_loses_nothing(
-    tmp_path: Path, spec: str, damaged: str
-) -> None:
-    manifest = tmp_path / "cluster.yaml"
-    manifest.write_text(
-        "apiVersion: dwcp.dev/v1alpha1\nkind: DWCPCluster\nmetadata: {name: demo}\n"
-        f"spec: {{{spec}}}\n"
-    )
+def test_a_flipped_bit_on_every_volume_loses_nothing(tmp_path: Path) -> None:
     with local_cluster(tmp_path / "data") as local:
-        local.start(manifest)
+        local.start(manifest_with(tmp_path, mode="Datacenter"))
         with SyncClient.from_directory(local.root) as client:
             for key, value in VALUES.items():
                 client.put(key, value)
         local.here("down")
         for number, volume in enumerate(volumes_in(local.root / "members")):
-            (file,) = volume.glob(damaged)
+            file = volume / "state/live/data.mdb"
             value = b"value-%04d" % (5 + 20 * number)
             data = file.read_bytes()
             assert value in data

@@ -167,7 +167,10 @@ def test_keys_outlive_states_that_differ_and_a_command_that_never_ends(
     assert broken.condition("Ready")["status"] == "False"
 
     user = User(broken, sandbox.kubeconfig, tmp_path_factory.mktemp("user"))
-    print(user.run(f"{advised_recovery(broken, 'Consistent')} --yes", timeout_s=2 * WAIT_S))
+    command = f"{advised_recovery(broken, 'Consistent')} --yes"
+    refusal = user.run(command, code=1, timeout_s=2 * WAIT_S)
+    option, *_ = re.findall(r"--skip-commands-from \d+", refusal)
+    print(user.run(f"{command} {option}", timeout_s=2 * WAIT_S))
     assert broken.status()["summary"] == "Healthy"
     sandbox.kubectl("delete", "pod", "broken-app", broken.where)
     broken.start_client(image)

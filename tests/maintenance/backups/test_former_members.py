@@ -20,6 +20,7 @@ from dwcp_maintenance.backups.errors import BackupError
 from dwcp_maintenance.backups.pool.contents import Contents
 from dwcp_maintenance.backups.pool.reader import VolumeSource
 from dwcp_maintenance.backups.pool.states import StatePool
+from dwcp_maintenance.backups.pool.trial import Output
 from dwcp_maintenance.backups.replay import Replay, Verified
 from dwcp_maintenance.backups.sources import Sources
 from dwcp_maintenance.backups.volumes import Volumes
@@ -231,5 +232,5 @@ async def test_an_idle_cluster_is_backed_up_after_all_members_were_replaced(tmp_
         assert (row["epoch"], row["revision"], row["verdict"]) == (1, 13, "proven")
 
     trusted = TrustedHistory.of(client.records)
-    volumes = Volumes(tmp_path, None, 60, "--until", print)
-    assert volumes.take(cluster.genesis.record, trusted, data / "recovered").finding.is_proven
+    volumes = Volumes(tmp_path, print)
+    assert volumes.write(trusted, Output(data / "recovered")).finding.is_proven

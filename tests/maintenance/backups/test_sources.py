@@ -43,7 +43,7 @@ def test_a_backup_that_has_everything_loses_nothing(
     origin, text = prepare(tmp_path, Cluster("ab"), *disks, accepts_loss=accepts_loss)
     assert origin.loss == "writes-after=4"
     assert origin.revision == FIRST_REVISION
-    assert text.startswith("entries up to 4 are recovered; any later writes are lost")
+    assert text.startswith("entries up to 4 are recovered, and nobody can know whether")
 
 
 @pytest.mark.parametrize(
@@ -112,7 +112,7 @@ def test_a_backup_of_an_earlier_cluster_loses_all_writes_since(
     sources = Sources(trusted, print, accepts_unproven=True)
     origin, text = prepare(tmp_path, earlier, current.disk(), accepts_loss=True, sources=sources)
     assert origin.loss == "writes-after=5 volumes-have-more=3 earlier-cluster=1"
-    assert "is from an earlier cluster, and lacks all 3 entries" in text
+    assert "has another genesis, so it lacks all 3 entries" in text
 
 
 def test_data_of_former_members_can_be_compared_but_not_restored(tmp_path: Path) -> None:
@@ -186,7 +186,7 @@ def test_only_the_keys_under_the_prefixes_are_read(tmp_path: Path) -> None:
 def test_without_a_preview_only_the_newest_writes_and_edits_may_be_lost(tmp_path: Path) -> None:
     verified = SOURCES.assemble([Cluster("a").back_up(tmp_path / "a")], tmp_path / "out")
     edits = Loss("damaged-documents", 1, "edits may be missing")
-    stuck = Loss("stuck-entry", 4, "entry 4 hangs")
+    damaged = Loss("damaged-until", 4, "entry 4 is damaged")
     check_only_expected_loss(replace(verified, losses=(edits,)))
-    with pytest.raises(BackupError, match=r"^entry 4 hangs\. Restore a backup instead"):
-        check_only_expected_loss(replace(verified, losses=(edits, stuck)))
+    with pytest.raises(BackupError, match=r"^entry 4 is damaged\. Restore a backup instead"):
+        check_only_expected_loss(replace(verified, losses=(edits, damaged)))

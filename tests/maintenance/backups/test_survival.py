@@ -20,6 +20,7 @@ import dwcp_replica.store
 from dwcp import Client, errors
 from dwcp_maintenance.audit.archiver import Archiver, find_archives
 from dwcp_maintenance.audit.location import Location
+from dwcp_maintenance.backups.pool.trial import Output
 from dwcp_maintenance.backups.sources import Sources
 from dwcp_maintenance.backups.volumes import Volumes
 from dwcp_protocol.crdt import Document
@@ -309,9 +310,9 @@ async def test_everything_survives_new_members_a_restore_and_a_recovery(tmp_path
         for place in world.places:
             await world.stop(place)
 
-    volumes = Volumes(world.root / "members", None, 60, "--until", pytest.fail)
+    volumes = Volumes(world.root / "members", pytest.fail)
     trusted = TrustedHistory(world.genesis.record.hash())
-    recovered = volumes.take(world.genesis.record, trusted, file)
+    recovered = volumes.write(trusted, Output(file))
     genesis = recovered.origin.genesis.hex()
     async with started(tmp_path / "recovered", file, genesis) as world:
         await check(world, expected)

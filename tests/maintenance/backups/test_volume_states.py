@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from dwcp_maintenance.backups.errors import BackupError
-from dwcp_maintenance.backups.pool.trial import Output
+from dwcp_maintenance.backups.pool.trial import Cut, Output
 from dwcp_maintenance.backups.replay import Verified
 from dwcp_maintenance.backups.volumes import Volumes
 from dwcp_protocol.trusted_history import TrustedHistory
@@ -20,8 +20,11 @@ from support.backups.disks import Cluster, log_loss
 pytestmark = pytest.mark.thorough
 
 
-def back_up(folder: Path, until: int | None = None, **options: Any) -> Verified:
-    volumes = Volumes(folder, until, 60, "--until", **{"warn": print, **options})
+def back_up(
+    folder: Path, until: int | None = None, skip_commands_from: int | None = None, **options: Any
+) -> Verified:
+    cut = Cut(until, skip_commands_from)
+    volumes = Volumes(folder, **{"warn": print, "cut": cut, **options})
     return volumes.write(TrustedHistory(None), Output(folder / "backup"))
 
 
@@ -41,7 +44,8 @@ def damage_state(volume: Path) -> None:
 
 @pytest.mark.parametrize("until", [4, 5, 6])
 def test_a_backup_can_end_anywhere_from_the_state_on(volume: Path, until: int) -> None:
-    assert log_loss(back_up(volume, until)) == f"writes-after={until}"
+    cut = " cut-from=6" if until < 6 else ""
+    assert log_loss(back_up(volume, until)) == f"writes-after={until}{cut}"
 
 
 @pytest.mark.parametrize(
@@ -89,7 +93,9 @@ def test_searching_a_large_state_shows_its_progress(
     with pytest.raises(BackupError, match="a record is damaged"):
         back_up(volume, on_progress=reports.append)
     assert reports[-1].task == "reading the volume member-0"
-    assert reports[-1].done_bytes == reports[-1].total_bytes
+    assert 0.9 * reports[-1].total_bytes < reports[-1].done_bytes, (
+        "only the damaged record is left out"
+    )
 
 
 def test_damage_that_is_found_late_is_reported_once_too(

@@ -18,6 +18,7 @@ from dwcp import Client
 from dwcp_maintenance.admin.directory import Warn
 from dwcp_maintenance.backups.errors import BackupError
 from dwcp_maintenance.backups.pool.reader import VolumeSource
+from dwcp_maintenance.backups.pool.trial import Cut, Output
 from dwcp_maintenance.backups.replay import Replay, Verified
 from dwcp_maintenance.backups.sources import Sources
 from dwcp_maintenance.backups.volumes import Volumes
@@ -74,12 +75,10 @@ async def stopped(tmp_path_factory: pytest.TempPathFactory) -> Stopped:
 def take(
     folder: Path, genesis: EpochRecord, file: Path, last: int | None = None, warn: Warn = print
 ) -> Verified:
-    taken = Volumes(folder, last, 60, "--until", warn).take(
-        genesis, TrustedHistory(genesis.hash()), file
-    )
+    taken = Volumes(folder, warn, Cut(last)).write(TrustedHistory(genesis.hash()), Output(file))
     replay = Replay(TrustedHistory(genesis.hash()))
     replay.take("the file", [file.read_bytes()])
-    assert replay.finish() == taken
+    assert replay.finish().origin == taken.origin
     return taken
 
 

@@ -16,7 +16,7 @@ from dwcp_maintenance.backups.first_revision import STEP_MIN
 from dwcp_operator.kube.objects.secrets import data_of, encoded
 from dwcp_operator.resource.access import rotation_annotation
 from dwcp_operator.resource.cluster import PAUSED_ANNOTATION
-from dwcp_operator.resource.recovery import RECOVER_ANNOTATION, SIDE_EFFECTS, target_of
+from dwcp_operator.resource.recovery import LAPSE_S, RECOVER_ANNOTATION, SIDE_EFFECTS, target_of
 from dwcp_operator.resource.secret_ids import ADMIN, NEXT_ADMIN_FILE
 from dwcp_operator.secret_store import new_key
 from dwcp_protocol.cluster.verified_history import HISTORY_FILE, VerifiedHistory
@@ -234,6 +234,31 @@ def test_a_request_that_cannot_succeed_stops_no_member(world: World) -> None:
 
 
 @pytest.mark.thorough
+def test_pods_that_no_node_accepts_stop_no_member(world: World) -> None:
+    lose_two_volumes(world)
+    assert world.edit(jobPodTemplate={"spec": {"nodeSelector": {"pool": "typo"}}})
+    assert "no ready node accepts" in ask(world, phase="Refused")
+    assert not [write for write in world.kube.writes if re.match("DELETE .*/demo-[01]$", write)]
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("options", "phase"), [("", "WaitingForConsent"), (",backup=nightly/typo", "Failed")]
+)
+def test_a_request_that_nobody_answers_lapses(world: World, options: str, phase: str) -> None:
+    add_backup(world, "nightly")
+    lose_two_volumes(world)
+    ask(world, options, phase)
+    world.run_for(LAPSE_S - 120)
+    assert not world.kube.names("pods") & MEMBERS
+    world.run_for(240)
+    assert phase_of(world) == "Refused"
+    assert "nobody has answered" in world.status["recovery"]["message"]
+    run_until(world, lambda: "demo-restore" not in world.kube.names("pods"))
+    assert {"demo-0", "demo-1"} <= world.kube.names("pods")
+
+
+@pytest.mark.thorough
 def test_the_accepted_sources_are_served_again_if_the_restore_pod_is_lost(world: World) -> None:
     lose_two_volumes(world)
     add_backup(world, "nightly")
@@ -280,7 +305,7 @@ def test_a_key_whose_rotation_waits_for_a_quorum_is_not_kept(world: World) -> No
 
 
 @pytest.mark.thorough
-def test_volumes_that_went_back_are_used_only_if_no_other_is_left(world: World) -> None:
+def test_the_restore_pod_gets_the_history_and_the_cut(world: World) -> None:
     hibernate(world)
     history = VerifiedHistory(
         epoch=0,
@@ -291,12 +316,13 @@ def test_volumes_that_went_back_are_used_only_if_no_other_is_left(world: World) 
     )
     kept = world.kube.all("configmaps")[f"demo-{TAG}-genesis"]
     kept["binaryData"] |= encoded({HISTORY_FILE: msgspec.json.encode(history)})
-    add_backup(world, "predecessor")
-    assert "entry 7" not in ask(world, ",backup=predecessor")
-    own_genesis = bytes.fromhex(world.status["genesisHash"])
-    world.members.origin = replace(world.members.origin, genesis=own_genesis)
-    assert re.search("volumes of demo-3:.*at least entry 7.*after they went back", ask(world))
-    assert re.search("demo-1, demo-2:.*before entry 7 may be lost", ask(world, ",without=demo-3"))
+    ask(world, ",until=5")
+    (server,) = (pod for name, pod in world.kube.all("pods").items() if "restore" in name)
+    (records,) = (volume for volume in server["spec"]["volumes"] if volume["name"] == "records")
+    assert HISTORY_FILE in str(records)
+    arguments = " ".join(server["spec"]["containers"][0]["args"])
+    assert re.findall(r"/backup#(\S+)", arguments) == ["demo-0", "demo-1", "demo-2", "demo-3"]
+    assert "--until=5" in arguments
 
 
 @pytest.mark.thorough

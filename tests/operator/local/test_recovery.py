@@ -102,7 +102,8 @@ def test_the_old_cluster_is_moved_aside_with_its_revoked_keys(layout: Layout) ->
     recover(layout)
 
     former = layout.former / genesis_hash.hex()[:8]
-    for name in ("members", "tokens", "clients/removed.key", HISTORY_FILE, layout.genesis.name):
+    volume = f"members/{MEMBERS[0]}"
+    for name in (volume, "tokens", "clients/removed.key", HISTORY_FILE, layout.genesis.name):
         assert (former / name).exists()
         assert not (layout.root / name).exists()
     assert former.stat().st_mode & 0o777 == 0o700
@@ -218,7 +219,7 @@ def test_a_backup_is_compared_with_what_the_supervisor_saw(
     remember(layout, index=1, went_back=True)
     assert losses(layout, BACKUP) == {"history-went-back": 1}
     (layout.root / HISTORY_FILE).write_text("{")
-    with pytest.raises(RefusedChangeError, match="is damaged"):
+    with pytest.raises(BackupError, match="is damaged"):
         losses(layout, BACKUP)
 
 
@@ -308,10 +309,10 @@ def test_a_switch_that_cannot_finish_is_refused(layout: Layout, tmp_path: Path) 
     with switch.claim(layout), pytest.raises(RefusedChangeError, match="another recovery"):
         recover(layout)
 
-    volume = layout.volume(MEMBERS[0])
-    volume.symlink_to(volume.rename(tmp_path / "elsewhere"))
-    with pytest.raises(RefusedChangeError, match="quickstart-0 is a link"):
+    layout.former.symlink_to(tmp_path)
+    with pytest.raises(RefusedChangeError, match="former is a link"):
         recover(layout)
+    layout.former.unlink()
 
     switch.former_folder(layout).mkdir(parents=True)
     with pytest.raises(RefusedChangeError, match="is needed for the old volumes"):
@@ -329,7 +330,7 @@ def test_the_next_run_finishes_a_committed_switch(layout: Layout, verified: Veri
 
     with switch.claim(layout):
         assert layout.backup.read_text() == "data"
-        assert not layout.members.exists()
+        assert not any(layout.members.iterdir())
     new = read_cluster(layout.root)
     assert new.members[0] == kept
     assert len(new.taken_ports) == 2 * len(MEMBERS)

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from dwcp import Client, errors
+from dwcp_maintenance.backups.pool.trial import Output
 from dwcp_maintenance.backups.replay import Replay
 from dwcp_maintenance.backups.volumes import Volumes
 from dwcp_protocol.messages.codes import Code
@@ -135,9 +136,9 @@ async def test_a_failed_operation_stays_failed_after_the_bug_is_fixed(tmp_path: 
         replay.take("increment", [increment])
         assert replay.finish().revision == 1
 
-        volumes = Volumes(tmp_path, None, 60.0, "--until", warn=print)
+        volumes = Volumes(tmp_path, print)
         history = TrustedHistory(cluster.genesis.record.hash())
-        recovered = volumes.take(cluster.genesis.record, history, tmp_path / "backup")
+        recovered = volumes.write(history, Output(tmp_path / "backup"))
         assert recovered.revision == 1
 
         await world.start(*early)

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from dwcp import Client, Refused
 from dwcp_maintenance.backups.errors import BackupError
+from dwcp_maintenance.backups.pool.trial import Cut, Output
 from dwcp_maintenance.backups.replay import Replay
 from dwcp_maintenance.backups.volumes import Volumes
 from dwcp_protocol.cluster.backup import framed, parts_of
@@ -168,13 +169,13 @@ async def test_backups_that_span_an_update_need_the_same_code(
             for files in (full,), (empty, incremental):
                 with pytest.raises(BackupError, match=message):
                     replayed(*files)
-            volumes = Volumes(tmp_path / "old", None, 60, "--until", pytest.fail)
+            volumes = Volumes(tmp_path / "old", pytest.fail)
             with pytest.raises(BackupError, match=message):
-                volumes.take(genesis, TrustedHistory(genesis.hash()), file)
+                volumes.write(TrustedHistory(genesis.hash()), Output(file))
 
     assert replayed(empty, incremental).finish().origin.machine == BANK_2
-    volumes = Volumes(tmp_path / "old", None, 60, "--until", pytest.fail)
-    origin = volumes.take(genesis, TrustedHistory(genesis.hash()), file).origin
+    volumes = Volumes(tmp_path / "old", pytest.fail)
+    origin = volumes.write(TrustedHistory(genesis.hash()), Output(file)).origin
     async with from_backup(tmp_path / "new", file, origin) as cluster:
         await cluster.http.all_up(cluster.places)
         older = await cluster.operator.make_genesis(cluster.places, Settings(machine=BANK_1))
@@ -197,21 +198,21 @@ async def test_a_volume_that_lags_or_has_no_marks_does_not_hide_wrong_code(
         for place in others:
             await cluster.stop(place)
 
-    volumes = Volumes(tmp_path / "old", None, 60, "--until", pytest.fail)
+    volumes = Volumes(tmp_path / "old", pytest.fail)
     monkeypatch.setattr(Bank, "fee", 1)
     with pytest.raises(BackupError, match="other results"):
-        volumes.take(genesis, TrustedHistory(genesis.hash()), tmp_path / "backup")
+        volumes.write(TrustedHistory(genesis.hash()), Output(tmp_path / "backup"))
 
     (others[0].data / "results").unlink()
     with pytest.raises(BackupError, match=r"other results.* --skip-commands-from"):
-        volumes.take(genesis, TrustedHistory(genesis.hash()), tmp_path / "backup")
+        volumes.write(TrustedHistory(genesis.hash()), Output(tmp_path / "backup"))
     volumes.is_for_resource = True
     with pytest.raises(BackupError, match=r"set spec\.fromVolume\.skipCommandsFrom to"):
-        volumes.take(genesis, TrustedHistory(genesis.hash()), tmp_path / "backup")
+        volumes.write(TrustedHistory(genesis.hash()), Output(tmp_path / "backup"))
 
-    beyond = Volumes(tmp_path / "old", 10**6, 60, "--until", print, is_for_resource=True)
+    beyond = Volumes(tmp_path / "old", print, Cut(10**6), is_for_resource=True)
     with pytest.raises(BackupError, match=r"set spec\.fromVolume\.until to"):
-        beyond.take(genesis, TrustedHistory(genesis.hash()), tmp_path / "backup")
+        beyond.write(TrustedHistory(genesis.hash()), Output(tmp_path / "backup"))
 
 
 @pytest.mark.thorough
@@ -224,11 +225,11 @@ async def test_only_a_members_key_can_leave_commands_out_and_never_silently(tmp_
             await cluster.stop(place)
 
     file = tmp_path / "backup"
-    whole = Volumes(tmp_path / "old", None, 60, "--until", pytest.fail).take(
-        genesis, TrustedHistory(genesis.hash()), file
+    whole = Volumes(tmp_path / "old", pytest.fail).write(
+        TrustedHistory(genesis.hash()), Output(file)
     )
-    skipping = Volumes(tmp_path / "old", None, 60, "--until", pytest.fail, 1).take(
-        genesis, TrustedHistory(genesis.hash()), file
+    skipping = Volumes(tmp_path / "old", pytest.fail, Cut(skip_commands_from=1)).write(
+        TrustedHistory(genesis.hash()), Output(file)
     )
     assert "commands from entry 1 on are left out" in skipping.warning
     with pytest.raises(BackupError, match="lacks the machine's commands"):

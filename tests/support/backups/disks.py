@@ -21,7 +21,7 @@ from dwcp_maintenance.backups.replay import Verified
 from dwcp_protocol.cluster.backup import ResultMark
 from dwcp_protocol.messages.chain import VoteKind
 from dwcp_protocol.messages.operations import PutRequest
-from dwcp_protocol.messages.records import CLUSTER_VERSION, MachineSetting, Settings
+from dwcp_protocol.messages.records import CLUSTER_VERSION, MachineSetting, Settings, Trust
 from dwcp_protocol.messages.signing import Signer, digest
 from dwcp_protocol.trusted_history import TrustedHistory
 from dwcp_replica.consensus.effects import (
@@ -121,11 +121,16 @@ class Cluster(Ledger):
         machine: MachineSetting | None = None,
         name: str = "test",
         version: int = CLUSTER_VERSION,
+        trust: Trust = "Byzantine",
     ) -> None:
         self._marks = _KeptMarks()
         settings = Settings(machine=machine)
         super().__init__(
-            self._marks, encoded_settings=settings.encoded(), cluster=name, version=version
+            self._marks,
+            encoded_settings=settings.encoded(),
+            cluster=name,
+            version=version,
+            trust=trust,
         )
         self.trusted = TrustedHistory(self.hash)
         self._log: list[Record] = []

@@ -57,7 +57,8 @@ class Ledger:
     """Four members, and the clients ann and bob. All instances have the same keys."""
 
     def __init__(self, results: ResultMarks | None = None, **genesis: Any) -> None:
-        members = Members(others=("ann", "bob"))
+        member_count = 3 if genesis.get("trust") == "Crash" else 4
+        members = Members(member_count, others=("ann", "bob"))
         members.genesis = replace(members.genesis, **genesis)
         self._genesis = members.signed_genesis()
         self._signers = members.signers

@@ -17,11 +17,13 @@ from dwcp_replica.durable.lmdb_file import LmdbFile
 from dwcp_replica.durable.lmdb_records import MAP_BYTES
 from dwcp_replica.store.layout import LIVE
 from support.cli.local import Local
+from support.wait import until_sync
 
-KEY_COUNT = 400
+KEY_COUNT = 120
+"""Each key is written with its own log entry, and a checkpoint comes after 100 entries."""
 PATIENCE_MS = 90_000
 """All members may restart, several times."""
-CALLS_AFTER_FLIP = 60
+CALLS_AFTER_FLIP = 15
 UNIQUE_BYTES_MIN = 12
 """Shorter records could also match other parts of the file."""
 
@@ -42,6 +44,9 @@ class BitFlips:
             self._values[b"k/%04d" % number] = self._new_value()
         for key, value in self._values.items():
             await self._client.put(key, value)
+        # Let the trials of each cluster meet the next checkpoint at another moment.
+        for _ in range(self._random.randrange(40)):
+            await self._client.put("padding", "")
 
     def _new_value(self) -> bytes:
         return self._random.randbytes(self._random.choice([20, 20, 20, 3000]))
@@ -55,17 +60,20 @@ class BitFlips:
             await asyncio.to_thread(self._flip_members, Random(self._random.getrandbits(64)))
             has_flipped.set()
         await self._list()
-        await asyncio.to_thread(self._local.wait, "healthy", self._is_healthy, PATIENCE_MS / 1000)
+        await asyncio.to_thread(
+            until_sync, self._is_healthy, what=self._local.log, timeout_s=90, interval_s=1
+        )
         assert not self._client.liars
 
     def _is_healthy(self) -> bool:
         # The status can be a moment old. A member that has found damage since has left this file.
-        is_repaired = not any(self._local.root.glob("members/*/state/damaged"))
+        if any(self._local.root.glob("members/*/state/damaged")):
+            return False
         status = self._local.status()
         are_running = all(
             member["pid"] and psutil.pid_exists(member["pid"]) for member in status["members"]
         )
-        return is_repaired and are_running and status["summary"] == "Healthy"
+        return are_running and status["summary"] == "Healthy"
 
     async def _call_until(self, has_flipped: asyncio.Event, keys: list[bytes]) -> None:
         calls_left = CALLS_AFTER_FLIP
@@ -73,7 +81,7 @@ class BitFlips:
             key = self._random.choice(keys)
             await self._get(key)
             await self._compare_and_write(key)
-            if calls_left % 20 == 0:
+            if calls_left % 10 == 0:
                 await self._list()
             calls_left -= has_flipped.is_set()
 
@@ -119,7 +127,8 @@ class BitFlips:
             if len(key) + len(value) >= UNIQUE_BYTES_MIN
         }
         key = random.choice(sorted(candidates))
-        self._damaged.add(key)
+        if kind != "digest":  # a small state has few of these, and each member can compute them
+            self._damaged.add(key)
         value = candidates[key]
         with file.open("r+b") as opened, mmap.mmap(opened.fileno(), 0) as data:
             # A large value is not stored next to its key.

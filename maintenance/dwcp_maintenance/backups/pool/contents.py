@@ -19,8 +19,9 @@ from dwcp_maintenance.backups.pool.log import LogPool, ProvenLog, Run, chain_of
 from dwcp_maintenance.backups.pool.reader import VolumeSource
 from dwcp_maintenance.backups.pool.states import RecordStream, StatePool
 from dwcp_protocol.cluster.backup import PREPARED_END_VERSION, ResultMarks
-from dwcp_protocol.messages.chain import Certificate, EntryHeader
+from dwcp_protocol.messages.chain import Certificate
 from dwcp_protocol.messages.epoch_chain import CertifiedRecord, RecordChain
+from dwcp_protocol.messages.quorum import down_max
 from dwcp_protocol.messages.records import (
     OTHER_FORMAT,
     SignedGenesis,
@@ -31,10 +32,9 @@ from dwcp_protocol.messages.records import (
 )
 from dwcp_protocol.messages.signing import HASH_BYTES, Signer
 from dwcp_protocol.trusted_history import RefutedError, TrustedHistory
-from dwcp_replica.consensus.effects import EpochBegun, Record, expanded
+from dwcp_replica.consensus.effects import EpochBegun, Record, SealedRecord, expanded
 from dwcp_replica.consensus.state_ranges import RangeTable
 from dwcp_replica.durable.pieces import Piece
-from dwcp_replica.durable.salvage import within_one_bit
 from dwcp_replica.node.stopped_member import DOCUMENT_FILES
 from dwcp_replica.store.backup.documents import witness_of
 from dwcp_replica.store.backup.loss import Loss
@@ -66,6 +66,8 @@ class Volume:
     epochs: list[CertifiedRecord] = field(default_factory=list)
     marks: ResultMarks = ()
     has_log: bool = False
+    has_whole_log: bool = False
+    sealed_epoch: int = -1
     damage: set[str] = field(default_factory=set)
     signer: Signer | None = None
     state: bytes = b""
@@ -91,13 +93,6 @@ class Start:
         """The last entry of a backup that starts here."""
         return self.index + len(self.run.entries)
 
-    @property
-    def last_header(self) -> EntryHeader | None:
-        """The header of that entry. None if the log is empty."""
-        if self.run.entries:
-            return self.run.entries[-1].header
-        return None if self.checkpoint is None else self.checkpoint.header
-
 
 class Contents:
     """All that the volumes have. Raises BackupError, OSError and sqlite3.Error.
@@ -122,11 +117,15 @@ class Contents:
             volume = Volume(source, number, scratch / str(number))
             volume.documents.mkdir()
             self._all.append(volume)
-            for piece in source.pieces():
-                try:
-                    self._add(volume, piece)
-                except _UNDECODABLE:
-                    volume.damage.add(f"a piece of its {piece.kind} cannot be decoded")
+            try:
+                for piece in source.pieces():
+                    try:
+                        self._add(volume, piece)
+                    except _UNDECODABLE:
+                        volume.damage.add(f"a piece of its {piece.kind} cannot be decoded")
+            except (OSError, MemoryError) as error:
+                why = str(error) or "out of memory"
+                raise OSError(f"reading the volume {source.name} has failed: {why}") from None
         self.genesis = self._find_genesis()
         self.chain = self._find_chain()
         takes_prepared = starts_cluster or self.chain.current.version >= PREPARED_END_VERSION
@@ -154,6 +153,8 @@ class Contents:
                 self.states.add_unread(volume.number, partial(self._records_on, volume))
             case "log":
                 self._add_log_record(volume, piece.data)
+            case "whole-log":
+                volume.has_whole_log = True
             case "key":
                 volume.keys.append(piece.data)
             case "genesis":
@@ -176,6 +177,8 @@ class Contents:
             self._log_pool.add(volume.number, wal_record)
             if isinstance(wal_record, EpochBegun):
                 volume.epochs.append(wal_record.certified)
+            elif isinstance(wal_record, SealedRecord):
+                volume.sealed_epoch = wal_record.seal.epoch
 
     def _records_on(self, volume: Volume, on_progress: OnProgress) -> RecordStream:
         task = f"reading the volume {volume.source.name}"
@@ -194,7 +197,7 @@ class Contents:
     def _find_genesis(self) -> SignedGenesis:
         found: dict[bytes, SignedGenesis] = {}
         for volume in self.volumes:
-            signed = _valid_genesis(volume.genesis, None)
+            signed = _valid_genesis(volume.genesis)
             if signed is None:
                 is_other = has_other_format(volume.genesis)
                 volume.damage.add(OTHER_FORMAT if is_other else "its genesis is damaged or missing")
@@ -206,15 +209,9 @@ class Contents:
                 volume.refusal = str(error)
         if len(found) > 1:
             raise BackupError("the volumes belong to different clusters: leave out the wrong ones")
-        if found:
-            return next(iter(found.values()))
-        for volume in self.volumes:
-            if OTHER_FORMAT in volume.damage:
-                continue
-            for variant in within_one_bit(volume.genesis):
-                if (signed := _valid_genesis(variant, self.trusted.genesis)) is not None:
-                    return signed
-        raise self.failure([])
+        if not found:
+            raise self.failure([])
+        return next(iter(found.values()))
 
     def _find_chain(self) -> RecordChain:
         genesis = self.genesis.record
@@ -302,27 +299,25 @@ class Contents:
 
     # --- what is lost ----------------------------------------------------------------------------
 
-    def unconnected(self, start: Start) -> dict[EntryHeader, Start]:
-        """The starts whose logs end before the log of `start` begins, by their last entries."""
-        if start.last_header is None:
-            return {}
-        first_index = min(self._log.hashes_up_to(start.last_header.hash()))
-        found: dict[EntryHeader, Start] = {}
-        for other in self.starts:
-            if other.last_header is not None and other.last_index < first_index:
-                found.setdefault(other.last_header, other)
-        return found
+    def has_every_write(self) -> bool:
+        """True if each quorum includes an intact volume, and no later epoch can have begun."""
+        record = self.chain.current
+        keys = {
+            volume.signer.public_key
+            for volume in self.volumes
+            if volume.signer and volume.has_whole_log and not volume.damage
+        }
+        count = sum(member.identity in keys for member in record.members)
+        is_sealed = any(volume.sealed_epoch >= record.epoch for volume in self.volumes)
+        return count > down_max(len(record.members), record.trust) and not is_sealed
 
-    def losses(self, start: Start, top: bytes, rival: EntryHeader | None) -> list[Loss]:
-        """Describe what a backup from `start` lacks. `top` is the hash of its last entry.
-
-        `rival` is an entry of another history, if the states have shown one.
-        """
+    def losses(self, start: Start, top: bytes) -> list[Loss]:
+        """Describe what a backup from `start` lacks. `top` is the hash of its last entry."""
         losses = []
         if (last := self._log.last_index()) > start.last_index:
             text = f"the log had reached entry {last}, but the rest is damaged or missing"
             losses.append(Loss("damaged-until", last, text))
-        if rival := rival or self._log.first_rival(top):
+        if rival := self._log.first_rival(top):
             numbers = self._log_pool.holders[rival.hash()]
             names = (volume.source.name for volume in self._all if volume.number in numbers)
             text = (
@@ -373,11 +368,10 @@ def _printable(text: bytes) -> str:
     return "".join(filter(str.isprintable, text[:_PROBLEM_BYTES_MAX].decode(errors="replace")))
 
 
-def _valid_genesis(data: bytes, wanted: bytes | None) -> SignedGenesis | None:
+def _valid_genesis(data: bytes) -> SignedGenesis | None:
     with suppress(*_UNDECODABLE):
         signed: SignedGenesis = decode_genesis(data)
-        is_wanted = wanted in (None, signed.record.hash())
-        if is_wanted and is_complete(signed) and check_genesis(signed, SHARED_VERIFIER) is None:
+        if is_complete(signed) and check_genesis(signed, SHARED_VERIFIER) is None:
             return signed
     return None
 

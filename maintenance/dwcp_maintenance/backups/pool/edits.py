@@ -6,8 +6,6 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
-from pathlib import Path
-from typing import Final
 
 from dwcp_maintenance.backups.documents import union
 from dwcp_maintenance.backups.errors import BackupError
@@ -21,10 +19,6 @@ from dwcp_replica.node.stopped_member import DOCUMENT_FILES
 from dwcp_replica.store.backup.documents import Holding, document_parts, holdings_of, witness_of
 from dwcp_replica.store.backup.loss import Loss
 from dwcp_runtime.documents.file import DocumentFile
-
-_PAGE_BYTES: Final = 4096
-_PAGE_COUNT: Final = slice(28, 32)
-"""A field of SQLite's header. If it is 0, SQLite uses the size of the file."""
 
 
 class EditPool:
@@ -41,17 +35,16 @@ class EditPool:
     def _read(self, volume: Volume, rules: Rules) -> None:
         key = b"" if volume.signer is None else volume.signer.public_key
         path = volume.documents / DOCUMENT_FILES[0]
-        rows = _rows_in(path)
+        rows = []
         # A damaged or hostile file can cause any error, and must not block the other volumes.
         with suppress(Exception), closing(DocumentFile(path)) as file:
+            file.check_schema()
+            rows = _rows_in(file)
             loaded = file.load(rules)
             self._held.append((key, holdings_of(loaded.store)))
             self._readable.append(volume)
             if not loaded.damaged and file.is_consistent():
                 return
-        if volume not in self._readable or not rows:
-            _replace_first_page(path)
-            rows += _rows_in(path)
         # Alone, this volume cannot apply the edits that follow a damaged edit. Another volume may
         # fill the gap.
         self._held.append((key, rows))
@@ -89,20 +82,10 @@ class EditPool:
         return [Loss("damaged-documents", len(self._damaged), text)]
 
 
-def _rows_in(path: Path) -> list[Holding]:
+def _rows_in(file: DocumentFile) -> list[Holding]:
     """The documents that can be read before the first error."""
     rows = []
-    with suppress(Exception), closing(DocumentFile(path)) as file:
+    with suppress(Exception):
         for dump in file.dumps():
             rows.append(Holding(dump.name, (None,), dump.image, dump.operations))  # noqa: PERF401 - keep the rows before an error
     return rows
-
-
-def _replace_first_page(copy: Path) -> None:
-    """Give our copy of a file the header and schema of a new file. Damage there hides all rows."""
-    new = copy.with_suffix(".new")
-    DocumentFile(new).close()
-    page = bytearray(new.read_bytes()[:_PAGE_BYTES])
-    page[_PAGE_COUNT] = bytes(4)
-    with copy.open("r+b") as file:
-        file.write(page)

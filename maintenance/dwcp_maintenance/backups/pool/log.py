@@ -30,6 +30,7 @@ from dwcp_replica.consensus.effects import (
     Record,
 )
 from dwcp_replica.consensus.log.certificates import Membership
+from dwcp_replica.store.backup.state import is_vouched_for
 
 
 def chain_of(genesis: EpochRecord, candidates: Iterable[CertifiedRecord]) -> RecordChain:
@@ -76,7 +77,7 @@ class LogPool:
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """Consecutive entries. `certificate` proves the last one, unless an epoch record does."""
+    """Consecutive entries. `certificate` proves the last one, unless it needs none."""
 
     entries: tuple[Entry, ...]
     certificate: Certificate | None
@@ -142,6 +143,8 @@ class ProvenLog:
             for certificate in self._pool.certificates[header.hash()]:
                 if self._is_valid(certificate):
                     return Run(final.entries + _path_to(header.hash(), reached), certificate)
+            if is_vouched_for(header, self._membership(header)):
+                return Run(final.entries + _path_to(header.hash(), reached), None)
         return final
 
     def _final_run_after(self, start: bytes) -> Run:
@@ -168,7 +171,7 @@ class ProvenLog:
         last = next(certified, None)
         return max(0 if last is None else last.index, self._history.newest.start_index)
 
-    def hashes_up_to(self, top: bytes) -> dict[int, bytes]:
+    def _hashes_up_to(self, top: bytes) -> dict[int, bytes]:
         """The entries' hashes by index, as far back from `top` as the volumes have the log."""
         hashes = {}
         while (known := self._pool.headers.get(top)) is not None:
@@ -178,7 +181,7 @@ class ProvenLog:
 
     def first_rival(self, top: bytes) -> EntryHeader | None:
         """The first certified entry that contradicts the log that ends at `top`."""
-        ours = self.hashes_up_to(top)
+        ours = self._hashes_up_to(top)
         for header in self._headers:
             is_other = header.index in ours and ours[header.index] != header.hash()
             if is_other and self._certificate_of(header):

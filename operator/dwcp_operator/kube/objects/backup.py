@@ -46,6 +46,7 @@ from dwcp_operator.kube.objects.secrets import AUTHORITY, EPOCHS, GENESIS
 from dwcp_operator.resource.backup_store import BackupStore, BucketSpec
 from dwcp_operator.resource.backups import KIND, BackupSpec, DWCPBackup
 from dwcp_operator.resource.template import inherited, on_nodes_of, with_overrides
+from dwcp_protocol.cluster.verified_history import HISTORY_FILE
 from dwcp_runtime.progress import WORK_S_MAX
 from dwcp_runtime.server.probe_settings import PROGRESS_PORT_VARIABLE, WAIT_S_MAX
 
@@ -263,6 +264,7 @@ def restore_pod(
         arguments.append(_ACCEPT_UNPROVEN)
     if subject.source is not None:
         arguments.append("--accept-loss")  # the user sees the loss in the preview
+        arguments += [f"--{option}" for option in subject.source.cut]
     body = _server(subject, subject.restore_name, arguments, restore_keys.SERVER, settings)
     _add_records(body, records_map, former_maps)
     body["metadata"]["annotations"] = {SPEC_HASH: restore_hash(subject)}
@@ -276,7 +278,10 @@ def restore_pod(
 def _add_records(pod: Object, records_map: str | None, former_maps: Sequence[str] = ()) -> None:
     """Make a Pod verify its input against the epoch records in the ConfigMap `records_map`."""
     if records_map is not None:
-        mount(pod, _records_volume(records_map, former_maps), _CLIENT, "--data", _CLIENT)
+        volume = _records_volume(records_map, former_maps)
+        own_items = volume["projected"]["sources"][0]["configMap"]["items"]
+        own_items.append({"key": HISTORY_FILE, "path": HISTORY_FILE})
+        mount(pod, volume, _CLIENT, "--data", _CLIENT)
 
 
 def _records_volume(records_map: str, former_maps: Sequence[str] = ()) -> Object:

@@ -181,6 +181,15 @@ def certifies(certificate: Certificate, membership: Membership, index: int, top:
     return is_for_entry and membership.is_valid_certificate(certificate)
 
 
+def is_vouched_for(header: EntryHeader, membership: Membership) -> bool:
+    """True if a leader that cannot lie has signed this entry.
+
+    Under Crash trust, a follower may be the only one left with an acknowledged entry, and it
+    receives the certificate only later.
+    """
+    return membership.record.trust == "Crash" and membership.is_valid_header(header)
+
+
 class Importer:
     """Restores a backup into `records`, which must be empty at first.
 
@@ -587,8 +596,12 @@ class Importer:
                 raise BackupFaultError(f"nothing proves that entry {self._index} is final")
             self.is_final = membership.decides(end.certificate.kind)
             keys |= signers_of(end.certificate, membership.record)
-        elif self._index and not keys:
-            raise BackupFaultError(f"nothing proves that entry {self._index} is final")
+        elif (last := self.last_header) is not None and not keys:
+            membership = self._membership(last.epoch)
+            if not is_vouched_for(last, membership):
+                raise BackupFaultError(f"nothing proves that entry {self._index} is final")
+            self.is_final = False
+            keys = {membership.record.members[membership.record.primary(last.term)].identity}
         is_named = self.index <= self._named_index
         self.signers.log = set() if is_named else keys
         # A backup includes a signed list of its documents. The signers are checked only if the

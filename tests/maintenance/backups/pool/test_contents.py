@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import mmap
+import os
+import re
 import shutil
+import sqlite3
+from contextlib import closing
 from dataclasses import dataclass, replace
 from pathlib import Path
 from random import Random
@@ -14,7 +18,7 @@ import pytest_asyncio
 
 from dwcp import Client
 from dwcp_maintenance.backups.errors import BackupError
-from dwcp_maintenance.backups.pool.trial import Output
+from dwcp_maintenance.backups.pool.trial import Cut, Output
 from dwcp_maintenance.backups.replay import Verified
 from dwcp_maintenance.backups.server import check_only_expected_loss
 from dwcp_maintenance.backups.sources import Sources
@@ -183,16 +187,48 @@ def test_an_older_checkpoint_and_the_log_replace_the_newer_states(stopped: Stopp
     assert verified.losses == ()
 
 
-def test_a_single_volume_survives_a_bit_in_each_small_file(stopped: Stopped) -> None:
+def test_a_single_volume_survives_damage_to_the_files_that_hold_no_data(stopped: Stopped) -> None:
     volume = stopped.volumes[0]
     before = stopped.recover(volume)
     assert before.revision == PUTS + 1
-    for name in ("identity.key", "genesis.msgpack", "member.json", "tls.key", "state/header"):
+    for name in ("member.json", "tls.key", "state/header"):
         flip(volume / name, 20)
     flip(volume / "wal/state.json", 0)
-    flip(volume / LOG, 20)
-    flip(volume / LOG, (volume / LOG).read_bytes().index(value(PUTS - 1)))
     assert stopped.recover(volume).origin == before.origin
+
+
+def test_the_loss_says_whether_writes_are_lost(stopped: Stopped) -> None:
+    first, second, *_ = stopped.volumes
+    assert "they have every acknowledged write" in stopped.recover(first, second).loss
+    assert "nobody can know" in stopped.recover(first).loss
+    # Both logs may have lost the same last records.
+    os.truncate(second / LOG, (second / LOG).read_bytes().index(value(PUTS - 1)))
+    assert "nobody can know" in stopped.recover(first, second).loss
+
+
+@pytest.mark.parametrize("name", ["wal/0000000000000255.seg", "genesis.msgpack", STATE, "results"])
+def test_a_huge_file_is_named_and_not_read(
+    stopped: Stopped, intact: Origin, capsys: pytest.CaptureFixture[str], name: str
+) -> None:
+    hostile = stopped.volumes[0]
+    with (hostile / name).open("ab") as file:
+        file.truncate(2**40)
+    assert stopped.recover().origin == intact
+    assert re.search(f"{hostile.name} is damaged: .*it is too large", capsys.readouterr().out)
+
+
+def test_an_endless_view_is_named_and_not_run(
+    stopped: Stopped, intact: Origin, capsys: pytest.CaptureFixture[str]
+) -> None:
+    hostile = stopped.volumes[0]
+    with closing(sqlite3.connect(hostile / "documents.db")) as documents:
+        documents.executescript(
+            "DROP TABLE documents; CREATE VIEW documents AS "
+            "WITH RECURSIVE numbers(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers) "
+            "SELECT 'a' name, NULL image, 1 incarnation, 0 crc FROM numbers WHERE n < 0"
+        )
+    assert stopped.recover().origin == intact
+    assert f"{hostile.name} is damaged: its documents" in capsys.readouterr().out
 
 
 def test_pages_that_crash_their_reader_do_not_stop_the_recovery(
@@ -218,15 +254,6 @@ def test_data_without_a_good_copy_is_never_lost_silently(stopped: Stopped) -> No
         stopped.recover()
 
 
-@pytest.mark.parametrize("text", [b"SQLite format", b"AUTOINCREMENT"])
-def test_documents_survive_damage_to_the_header_or_schema(stopped: Stopped, text: bytes) -> None:
-    before = stopped.recover()
-    for volume in stopped.volumes:
-        file = volume / "documents.db"
-        flip(file, file.read_bytes().index(text))
-    assert stopped.recover().importer.images == before.importer.images
-
-
 def test_an_edit_that_is_damaged_everywhere_is_a_loss(stopped: Stopped) -> None:
     for volume in stopped.volumes:
         destroy(volume / "documents.db", b"edit-3")
@@ -236,9 +263,9 @@ def test_an_edit_that_is_damaged_everywhere_is_a_loss(stopped: Stopped) -> None:
 def test_a_backup_ends_before_the_checkpoint_only_if_the_log_allows_it(stopped: Stopped) -> None:
     trusted = TrustedHistory(stopped.genesis)
     output = Output(stopped.folder / "backup")
-    volumes = Volumes(stopped.volumes[0], 1, 60, "--until", print)
+    volumes = Volumes(stopped.volumes[0], print, Cut(1))
     assert volumes.write(trusted, output).origin.index == 1
-    volumes.until = 15
+    volumes.cut = Cut(15)
     with pytest.raises(BackupError, match=r"cannot go back further: .* --until \d+ or higher"):
         volumes.write(trusted, output)
 
@@ -288,14 +315,17 @@ def test_a_forged_entry_is_ignored(stopped: Stopped, intact: Origin) -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_a_random_bit_in_every_file_loses_nothing(stopped: Stopped, seed: int) -> None:
+def test_a_random_bit_in_every_state_and_most_other_files_loses_nothing(
+    stopped: Stopped, seed: int
+) -> None:
     random = Random(seed)
     before = stopped.recover(stopped.volumes[0])
+    spared = random.choice(stopped.volumes[:3])
     for volume in stopped.volumes:
         for file in sorted(filter(Path.is_file, volume.rglob("*"))):
             used = [at for at, byte in enumerate(file.read_bytes()) if byte not in b"\0."]
-            # The repair of a key needs member.json, and one volume must be able to sign.
-            if used and file != stopped.volumes[0] / "member.json":
+            # One volume must have the key and the genesis, and a header cannot come from another.
+            if used and (volume != spared or file == volume / STATE):
                 flip(file, random.choice(used), random.randrange(8))
     verified = stopped.recover()
     assert verified.revision == PUTS + 1

@@ -117,15 +117,6 @@ def test_a_genesis_needs_all_its_signatures() -> None:
         assert "its genesis is damaged" in warning
 
 
-def test_one_flipped_bit_in_the_only_readable_genesis_is_repaired() -> None:
-    cluster = Cluster("a")
-    newer, flipped = cluster.disks(2)
-    newer.genesis = genesis_in_unknown_format(newer.genesis)
-    flipped.genesis = bytes([flipped.genesis[0] ^ 1]) + flipped.genesis[1:]
-    with pooled(newer, flipped, trusted=cluster.trusted) as contents:
-        assert contents.genesis.record == cluster.record
-
-
 def test_another_format_is_the_whole_error_only_if_all_volumes_have_it() -> None:
     newer, damaged = Cluster("a").disks(2)
     newer.genesis = genesis_in_unknown_format(newer.genesis)

@@ -72,11 +72,11 @@ def test_edits_survive_damage_to_the_index(cluster: Cluster, intact: bytes, entr
 
 
 @pytest.mark.parametrize("text", [b"SQLite format", b"AUTOINCREMENT"])
-def test_edits_survive_damage_to_the_header_or_schema(
+def test_another_volume_replaces_a_damaged_header_or_schema(
     cluster: Cluster, intact: bytes, text: bytes
 ) -> None:
     assert text in intact
-    assert recovered_edit_count(cluster, intact.replace(text, text[::-1])) == 3
+    assert recovered_edit_count(cluster, intact.replace(text, text[::-1]), intact) == 3
 
 
 @pytest.mark.parametrize(

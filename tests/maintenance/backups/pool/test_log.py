@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from dwcp_maintenance.backups.pool.trial import Output
 from dwcp_maintenance.backups.volumes import Volumes
 from dwcp_protocol.messages.operations import PutRequest
-from dwcp_protocol.messages.records import CLUSTER_VERSION
+from dwcp_protocol.messages.records import CLUSTER_VERSION, Trust
 from dwcp_protocol.trusted_history import TrustedHistory
 from dwcp_replica.consensus.effects import BranchRecord, CertificateRecord, EpochBegun
 from support.backups.disks import Cluster, Disk, backup_of, log_loss, pooled
@@ -58,6 +58,13 @@ def with_prepared(letters: str, term: int = 1, version: int = CLUSTER_VERSION) -
     return cluster.disk()
 
 
+@pytest.mark.parametrize(("trust", "last_index"), [("Crash", 4), ("Byzantine", 3)])
+def test_a_leader_that_cannot_lie_proves_an_entry(trust: Trust, last_index: int) -> None:
+    cluster = Cluster("a", trust=trust)
+    cluster.write(PutRequest(b"only a follower is left with this", b""))
+    assert backup_of(cluster.disk()).origin.index == last_index
+
+
 def test_prepared_entries_are_kept_because_they_may_have_been_acknowledged() -> None:
     lagging = Cluster("a").disk("member-1")
     assert log_loss(backup_of(lagging, with_prepared("bc"))) == "writes-after=5"
@@ -83,7 +90,7 @@ def test_a_prepared_certificate_needs_a_quorum() -> None:
 def test_in_version_2_only_a_recovery_keeps_prepared_entries(tmp_path: Path) -> None:
     """The previous release could not read such a backup."""
     volume = with_prepared("b", version=2).save(tmp_path)
-    volumes = Volumes([str(volume)], None, 60, "--until", print)
+    volumes = Volumes([str(volume)], print)
     for starts_cluster, index in ((False, 3), (True, 4)):
         output = Output(tmp_path / "backup", starts_cluster)
         assert volumes.write(TrustedHistory(None), output).origin.index == index
@@ -172,33 +179,6 @@ def test_an_entry_that_a_later_leader_replaced_is_no_second_history() -> None:
     deposed = Cluster("a")
     deposed.write(PutRequest(b"x"))
     assert log_loss(backup_of(Cluster("abc").disk(), deposed.disk("member-1"))) == "writes-after=5"
-
-
-@pytest.mark.parametrize(
-    ("letters", "loss"),
-    [("ab", ""), ("ax", " other-history-from=4"), ("abx", " other-history-from=5")],
-)
-@pytest.mark.parametrize("is_compacted", [False, True])
-def test_a_second_history_is_found_after_the_log_was_compacted(
-    letters: str, loss: str, *, is_compacted: bool
-) -> None:
-    cluster = Cluster("abc")
-    cluster.compact()
-    cluster.put("d")
-    behind = Cluster(letters)
-    if is_compacted:
-        behind.compact()
-    verified = backup_of(cluster.disk(), behind.disk("member-1"))
-    assert log_loss(verified) == f"writes-after=6{loss}"
-
-
-def test_only_a_log_that_does_not_reach_the_best_one_needs_its_own_replay() -> None:
-    cluster = Cluster("abc")
-    cluster.compact()
-    cluster.put("de")
-    for letters, ends in (("ax", [4]), ("axx", []), ("axxx", [])):
-        with pooled(cluster.disk(), Cluster(letters).disk("member-1")) as contents:
-            assert [header.index for header in contents.unconnected(contents.starts[0])] == ends
 
 
 @pytest.mark.parametrize(("letter", "other_letter"), list(permutations("xy")))

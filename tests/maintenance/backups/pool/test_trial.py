@@ -1,9 +1,8 @@
-"""A recovery finds out what it must leave out, and one volume cannot make it leave out more."""
+"""A recovery names the entry that it cannot execute, and leaves out only what the user names."""
 
 from __future__ import annotations
 
 import signal
-from itertools import count
 from pathlib import Path
 from tempfile import mkdtemp
 from typing import Any
@@ -12,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from dwcp_maintenance.backups.errors import BackupError
-from dwcp_maintenance.backups.pool.trial import Output
+from dwcp_maintenance.backups.pool.trial import NO_CUT, Cut, Output
 from dwcp_maintenance.backups.replay import Verified
 from dwcp_maintenance.backups.sources import Sources
 from dwcp_maintenance.backups.volumes import Volumes
@@ -40,23 +39,23 @@ class Stopped:
         self.disks = self.cluster.disks()
         self.output = Output(folder / "backup")
 
-    def volumes(self, volume_count: int = 4, entry_s_max: float = 60, **options: Any) -> Volumes:
+    def volumes(self, volume_count: int = 4, cut: Cut = NO_CUT, **options: Any) -> Volumes:
         folder = Path(mkdtemp(dir=self.output.file.parent))
         names = [str(disk.save(folder)) for disk in self.disks[:volume_count]]
-        return Volumes(names, None, entry_s_max, "--until", print, **options)
+        return Volumes(names, print, cut, **options)
 
-    def recover(self, volume_count: int = 4, **options: Any) -> Verified:
-        verified = self.volumes(volume_count, **options).recover(self.cluster.trusted, self.output)
+    def recover(self, volume_count: int = 4, cut: Cut = NO_CUT, **options: Any) -> Verified:
+        volumes = self.volumes(volume_count, cut, **options)
+        verified = volumes.write(self.cluster.trusted, self.output)
         file = self.output.file
         sources = Sources(self.cluster.trusted, print)
         restored = sources.assemble([str(file)], file.with_name("restored"))
         assert restored.revision == verified.revision
         return verified
 
-    def advice(self, **options: Any) -> str:
-        """The error of a backup, which never chooses a cut itself."""
+    def advice(self, volume_count: int = 1, cut: Cut = NO_CUT, **options: Any) -> str:
         with pytest.raises(BackupError) as raised:
-            self.volumes(1, **options).write(self.cluster.trusted, self.output)
+            self.recover(volume_count, cut, **options)
         return str(raised.value)
 
     def change_marks(self, member: int, first_index: int, **changes: object) -> None:
@@ -89,79 +88,30 @@ def test_matching_results_lose_nothing_and_leave_no_timer(stopped: Stopped) -> N
     assert signal.getitimer(signal.ITIMER_REAL) == (0, 0)
 
 
-@pytest.mark.parametrize("volume_count", [2, 4])
-def test_one_hostile_volume_cannot_force_a_loss(stopped: Stopped, volume_count: int) -> None:
-    stopped.change_marks(0, FIRST)
-    verified = stopped.recover(volume_count)
-    assert verified.revision == REVISION
-    assert log_loss(verified) == f"writes-after={LAST} disputed-entry={FIRST}"
+@pytest.mark.parametrize("volume_count", [1, 2, 4])
+@pytest.mark.parametrize("index", [FIRST, LAST])
+def test_a_volume_with_other_results_is_named_and_forces_no_loss(
+    stopped: Stopped, volume_count: int, index: int
+) -> None:
+    stopped.change_marks(0, index)
+    advice = stopped.advice(volume_count)
+    assert advice.startswith(f"entry {index} gives other results than on member-0.")
+    assert advice.endswith(f"--skip-commands-from {index}")
 
 
-@pytest.mark.parametrize("name", ["stranger", "member-1"])
-def test_only_current_members_confirm_an_objection(stopped: Stopped, name: str) -> None:
-    stopped.cluster.replace_members(2)
-    stopped.disks = [stopped.cluster.disk(owner) for owner in ("member-2", name, "member-3")]
+def test_the_first_difference_on_any_volume_is_the_one_to_skip(stopped: Stopped) -> None:
     stopped.change_marks(0, SECOND)
     stopped.change_marks(1, FIRST)
-    verified = stopped.recover()
-    assert verified.origin.commands_skipped_from is None
-    assert f"the volume {name} has other results for entry {FIRST}" in verified.loss
-
-
-def test_a_matching_volume_hides_nothing_and_a_hostile_one_adds_no_loss(stopped: Stopped) -> None:
-    stopped.change_marks(0, SECOND)
-    stopped.change_marks(1, FIRST)
-    verified = stopped.recover(3)
-    assert verified.origin.commands_skipped_from == SECOND
+    assert stopped.advice(3).endswith(f"--skip-commands-from {FIRST}")
+    verified = stopped.recover(3, Cut(skip_commands_from=FIRST))
     assert verified.revision == REVISION
-    assert f"stuck-entry={SECOND} commands-from={SECOND}" in verified.accepted_loss
+    assert log_loss(verified) == f"writes-after={LAST} commands-from={FIRST}"
+    assert "some data is lost" in verified.loss
 
 
-def test_the_only_volume_is_believed_even_about_the_last_entry(stopped: Stopped) -> None:
-    stopped.change_marks(0, LAST)
-    assert stopped.recover(1).origin.commands_skipped_from == LAST
-
-
-@pytest.mark.parametrize("machine_bytes", [2**40, 2**63 - 1, 2**64 - 1])
-def test_a_hostile_volume_cannot_claim_that_the_store_was_full(
-    stopped: Stopped, machine_bytes: int
-) -> None:
-    stopped.change_marks(0, SECOND, is_full=True, machine_bytes=machine_bytes)
-    stopped.change_marks(1, SECOND)
-    assert stopped.recover().revision == REVISION
-
-
-@pytest.mark.parametrize(("full_count", "revision"), [(1, REVISION), (2, REVISION - 2)])
-def test_only_a_majority_shows_that_writes_were_refused(
-    stopped: Stopped, full_count: int, revision: int
-) -> None:
-    for member in range(full_count):
-        stopped.change_marks(member, SECOND, is_full=True, machine_bytes=2**40)
-    verified = stopped.recover(full_count + 1, skip_commands_from=SECOND)
-    assert verified.revision == revision
-    assert verified.accepted_loss.endswith(" disputed-writes=2")
-
-
-@pytest.mark.parametrize("fees", [(0, 1), (1, 0)])
-def test_results_that_change_between_replays_need_no_marks(
-    stopped: Stopped, monkeypatch: pytest.MonkeyPatch, fees: tuple[int, int]
-) -> None:
-    stopped.disks[0].marks.clear()
-    first_fee, later_fee = fees
-    calls = count()
-    monkeypatch.setattr(Bank, "fee", property(lambda _: later_fee if next(calls) else first_fee))
-    verified = stopped.recover(1)
-    assert verified.origin.commands_skipped_from == FIRST
-    assert verified.revision == REVISION
-
-
-def test_one_objection_is_enough_to_look_for_a_rare_difference(
-    stopped: Stopped, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    stopped.change_marks(0, FIRST)
-    calls = count()
-    monkeypatch.setattr(Bank, "fee", property(lambda _: int(next(calls) == 15)))
-    assert stopped.recover(2).origin.commands_skipped_from == FIRST
+def test_the_marks_show_which_writes_a_full_store_has_refused(stopped: Stopped) -> None:
+    stopped.change_marks(0, SECOND, is_full=True, machine_bytes=2**40)
+    assert stopped.recover(1, Cut(skip_commands_from=SECOND)).revision == REVISION - 2
 
 
 def test_a_command_that_hangs_costs_no_keys(
@@ -177,10 +127,8 @@ def test_a_command_that_hangs_costs_no_keys(
         return apply(bank, command, moment)
 
     monkeypatch.setattr(Bank, "apply", hang)
-    verified = stopped.recover(entry_s_max=30)
-    assert verified.origin.commands_skipped_from == SECOND
-    assert verified.revision == REVISION
-    assert f"entry {SECOND} takes longer than 30 s" in verified.loss
+    assert stopped.advice(4, entry_s_max=30).startswith(f"entry {SECOND} takes longer than 30 s")
+    assert stopped.recover(4, Cut(skip_commands_from=SECOND)).revision == REVISION
 
 
 def test_a_pause_of_the_process_is_not_a_stuck_entry(
@@ -198,32 +146,31 @@ def test_a_pause_of_the_process_is_not_a_stuck_entry(
     assert log_loss(stopped.recover()) == f"writes-after={LAST}"
 
 
-def test_commands_are_left_out_from_the_first_that_fails_only_here(
+def test_the_first_command_that_fails_only_here_is_named(
     stopped: Stopped, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     stopped.disks[0].marks.clear()
     monkeypatch.setattr(Bank, "fee", "not a number")
     assert stopped.advice().startswith(f"entry {FIRST} fails here, but may have succeeded")
-    assert stopped.recover(1).origin.commands_skipped_from == FIRST
+    assert stopped.advice().endswith(f"--skip-commands-from {FIRST}")
 
 
 @pytest.mark.parametrize("error", [MemoryError, RecursionError, OverflowError])
-def test_the_log_ends_before_an_entry_that_fails_without_commands(
+def test_the_log_ends_before_an_entry_only_if_the_user_says_so(
     stopped: Stopped, monkeypatch: pytest.MonkeyPatch, error: type[Exception]
 ) -> None:
     plant_bug(monkeypatch, SECOND, error)
-    assert log_loss(stopped.recover(1)) == f"writes-after={SECOND - 1} stuck-entry={SECOND}"
+    assert stopped.advice().startswith(f"entry {SECOND} causes {error.__name__}")
+    verified = stopped.recover(1, Cut(until=SECOND - 1))
+    assert log_loss(verified) == f"writes-after={SECOND - 1} cut-from={LAST}"
 
 
 def test_ending_the_log_early_keeps_earlier_commands_skipped(
     stopped: Stopped, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plant_bug(monkeypatch, SECOND)
-    chosen = stopped.recover(1, skip_commands_from=FIRST)
-    assert log_loss(chosen) == "writes-after=5 stuck-entry=6 commands-from=3"
-    stopped.change_marks(0, FIRST)
-    found = stopped.recover(1)
-    assert log_loss(found) == "writes-after=5 stuck-entry=3 stuck-entry=6 commands-from=3"
+    chosen = stopped.recover(1, Cut(until=SECOND - 1, skip_commands_from=FIRST))
+    assert log_loss(chosen) == "writes-after=5 commands-from=3 cut-from=8"
 
 
 @pytest.mark.parametrize(
@@ -243,8 +190,9 @@ def test_a_backup_proposes_the_smallest_cut(
     field: str,
 ) -> None:
     plant_bug(monkeypatch, SECOND)
-    assert stopped.advice(skip_commands_from=skipped_from).endswith(option)
-    assert stopped.advice(skip_commands_from=skipped_from, is_for_resource=True).endswith(field)
+    cut = Cut(skip_commands_from=skipped_from)
+    assert stopped.advice(1, cut).endswith(option)
+    assert stopped.advice(1, cut, is_for_resource=True).endswith(field)
 
 
 @pytest.mark.parametrize(
@@ -267,14 +215,14 @@ def test_commands_can_be_the_cause_only_in_an_epoch_with_a_machine(
 def test_only_a_current_member_can_leave_out_commands(stopped: Stopped, name: str) -> None:
     stopped.cluster.replace_members(1)
     stopped.disks = [stopped.cluster.disk(name)]
-    assert "only a member's key" in stopped.advice(skip_commands_from=FIRST)
+    assert "only a member's key" in stopped.advice(1, Cut(skip_commands_from=FIRST))
 
 
 def test_missing_code_is_an_error_and_no_loss(
     stopped: Stopped, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Bank, "versions", (2,))
-    with pytest.raises(BackupError, match=f"version 1 of .* --skip-commands-from {FIRST},"):
+    with pytest.raises(BackupError, match=f"version 1 of .* --skip-commands-from {FIRST}"):
         stopped.recover()
 
 
@@ -283,5 +231,5 @@ def test_damaged_documents_are_a_loss_even_if_the_log_names_none(stopped: Stoppe
     volumes = stopped.volumes()
     for name in volumes.path:
         Path(name, "documents.db").write_bytes(b"damaged" * 1000)
-    verified = volumes.recover(stopped.cluster.trusted, stopped.output)
+    verified = volumes.write(stopped.cluster.trusted, stopped.output)
     assert " damaged-documents=4" in verified.accepted_loss
