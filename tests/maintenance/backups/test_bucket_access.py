@@ -25,7 +25,7 @@ from dwcp_maintenance.backups.clouds import (
 from dwcp_maintenance.backups.storage import open_storage
 from support.backups.clock import Clock
 from support.backups.identity import ISSUER, TokenService, serving
-from support.backups.schedule import serving_in_thread
+from support.backups.serving import serving_in_thread
 from support.replica.ports import free_port
 
 

@@ -12,7 +12,6 @@ from msgspec.structs import replace
 
 from dwcp_protocol.cluster.backup import (
     FORMAT,
-    BackupEnd,
     BackupEpochs,
     BackupHead,
     BackupPart,
@@ -121,10 +120,6 @@ class Ledger:
         )
         head = BackupEpochs(PackedRecords.of(self.certified))
         return self._with_documents(incremental_parts(head, entries, outline))
-
-    def prepared_end(self) -> BackupEnd:
-        """The end of a backup whose last entry is not known to be final."""
-        return BackupEnd(self._certificate("prepare"))
 
     def checkpoint(self) -> list[BackupPart]:
         """A full backup without entries."""

@@ -1,8 +1,14 @@
-"""Waits for the server of a backup or of a volume."""
+"""Runs servers, and waits for them, in the tests of backups and volumes."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
+from threading import Thread
+
+from aiohttp import web
+from aiohttp.test_utils import TestServer
 
 
 async def until_listening(server: asyncio.Task[None], port: int) -> None:
@@ -17,3 +23,20 @@ async def until_listening(server: asyncio.Task[None], port: int) -> None:
                 writer.close()
                 return
     await server
+
+
+@contextmanager
+def serving_in_thread(app: web.Application) -> Iterator[TestServer]:
+    """Serve an application to code that blocks."""
+    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+        server = TestServer(app)
+        runner.run(server.start_server())
+        is_done = asyncio.Event()
+        thread = Thread(target=runner.run, args=(is_done.wait(),))
+        thread.start()
+        try:
+            yield server
+        finally:
+            runner.get_loop().call_soon_threadsafe(is_done.set)
+            thread.join()
+            runner.run(server.close())
