@@ -248,3 +248,20 @@ async def test_a_member_whose_log_hits_a_full_disk_is_busy_until_it_has_room(
             filler.unlink()
             replies = await cluster.http.post_all(cluster.places, envelope)
             assert list(client.agreed(replies)) == [wire.PutResponse()]
+
+
+@pytest.mark.thorough
+async def test_a_file_from_before_cluster_version_3_gets_checksums(tmp_path: Path) -> None:
+    async with Tasks(tmp_path, limits=quick()) as cluster:
+        client = await cluster.bootstrap()
+        place = cluster.places[0]
+        await cluster.stop(place)
+        shutil.rmtree(place.data / "state")
+        StateDirectory.open(place.data / "state", has_checksums=False).close()
+        cluster.start(place)
+        await cluster.http.all_ready(cluster.places)
+        store = cluster.running[place.name].running.store
+        for number in range(25):
+            await cluster.http.post_all(cluster.places, client.put(b"k%d" % number, b"value"))
+        await until(lambda: store.storage.has_checksums, what="the copy")
+        client.agreed(await cluster.http.post_all(cluster.places, client.put(b"k0", b"new")))
