@@ -42,6 +42,9 @@ from dwcp_replica.store.backup.signers import signers_of
 from dwcp_replica.store.digest import EMPTY
 from dwcp_runtime.progress import OnProgress, Progress
 
+LEAVE_OUT: Final = (
+    "leave out any volume that you distrust (move it away, or use --without on Kubernetes)"
+)
 _NO_KEY: Final = "it has no member's key"
 _PROBLEM_BYTES_MAX: Final = 300
 _UNDECODABLE: Final = (msgspec.DecodeError, ValueError, RecursionError)
@@ -195,7 +198,7 @@ class Contents:
     # --- the cluster -----------------------------------------------------------------------------
 
     def _find_genesis(self) -> SignedGenesis:
-        found: dict[bytes, SignedGenesis] = {}
+        found: dict[str, SignedGenesis] = {}
         for volume in self.volumes:
             signed = _valid_genesis(volume.genesis)
             if signed is None:
@@ -204,11 +207,13 @@ class Contents:
                 continue
             try:
                 self.trusted.check_genesis(signed.record)
-                found[signed.record.hash()] = signed
+                found[volume.source.name] = signed
             except RefutedError as error:
                 volume.refusal = str(error)
-        if len(found) > 1:
-            raise BackupError("the volumes belong to different clusters: leave out the wrong ones")
+        clusters = {signed.record.hash(): name for name, signed in found.items()}
+        if len(clusters) > 1:
+            names = " and ".join(clusters.values())
+            raise BackupError(f"the volumes {names} belong to different clusters: {LEAVE_OUT}")
         if not found:
             raise self.failure([])
         return next(iter(found.values()))
@@ -238,8 +243,7 @@ class Contents:
                 history.check_chain(chain)
             except RefutedError:
                 raise BackupError(
-                    f"another volume contradicts the records of {name}: leave out the one you "
-                    "distrust"
+                    f"the volume {name} and another one have different epoch records: {LEAVE_OUT}"
                 ) from None
         return chain
 

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from dwcp_maintenance.backups.errors import BackupError
-from dwcp_maintenance.backups.pool.contents import Contents, Start
+from dwcp_maintenance.backups.pool.contents import LEAVE_OUT, Contents, Start
 from dwcp_maintenance.backups.pool.edits import EditPool
 from dwcp_maintenance.backups.replay import Replay, Verified
 from dwcp_protocol.cluster.backup import (
@@ -187,8 +187,8 @@ class Trial:
                 raise StuckError(
                     index,
                     f"gives other results than {where}. If you have changed the state machine, go "
-                    "back to its previous code. If you distrust a volume, leave it out. Otherwise "
-                    "the machine is not deterministic",
+                    f"back to its previous code. If only one volume differs, {LEAVE_OUT}. "
+                    "Otherwise the machine is not deterministic",
                 ) from None
             if isinstance(error.__cause__, MachineError):
                 raise StuckError(index, f"cannot be executed: {error}") from None

@@ -101,7 +101,7 @@ def test_only_trusted_records_decide_between_two_chains_of_epochs() -> None:
     forged = Cluster("x")
     forged.switch()
     disks = (forged.disk("member-1"), ours.disk())
-    with pytest.raises(BackupError, match="contradicts the records of member-0"):
+    with pytest.raises(BackupError, match="member-0 and another one have different"):
         warnings_about(*disks)
     with pooled(*disks, trusted=TrustedHistory(ours.hash, [genesis, ours.record])) as contents:
         assert [volume.source.name for volume in contents.volumes] == ["member-0"]
