@@ -3,10 +3,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import shutil
-from base64 import b64encode
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -33,12 +31,12 @@ from dwcp_protocol.cluster.backup import (
     parts_of,
 )
 from dwcp_protocol.cluster.log import Batch, Entry
-from dwcp_protocol.messages.epoch_chain import RecordsPage
-from dwcp_protocol.messages.records import scope_of
+from dwcp_protocol.messages.records import Settings
 from dwcp_replica.consensus.epochs import past_epochs
 from dwcp_replica.store.store import ROOT, Root, Store
-from dwcp_runtime.identity import Ed25519Signer
 from support.backups.history import History, rows, run, times_of_writes
+from support.backups.proxies import DOCUMENTS, proxied_cluster
+from support.backups.schedule import scheduled
 from support.replica.backups import imported
 from support.replica.membership import reach
 from support.store.driver import GENESIS
@@ -293,62 +291,49 @@ def _padding() -> bytes:
 
 @pytest.mark.parametrize("forgery", ["forged", "padded", "few statuses"])
 async def test_members_that_send_forged_or_old_data_are_skipped(
-    history: History, catalog: Catalog, tmp_path: Path, forgery: str
+    tmp_path: Path, forgery: str
 ) -> None:
-    """Liars take over the members' ports. The first ones to be asked send a bad log."""
-    chain = catalog.chains()[0]
-    (wanted,) = rows("verify", tmp_path / chain.name(1), *history.options)
-    full, honest = (b"".join(catalog.read(chain.name(number))) for number in (0, 1))
-    nothing_new = framed(list(parts_of([full]))[-1])
-    *log, documents, end = parts_of([honest])
-    sent = b"".join(map(framed, (*log, end)))
-    bad = {
-        "forged": [forged(catalog, "gap"), forged(catalog, "headers only"), nothing_new],
-        "padded": [honest, _padding() * 3 + sent],
-        "few statuses": [],
-    }
-    answers = [*bad[forgery], sent]
-    keys = {
-        f"{member.client}/dwcp/v1/backup/documents": member.identity
-        for member in history.genesis.record.members
-    }
-    claimed_indexes = [10**9, wanted["index"], wanted["index"], 0]
-    for file in catalog.storage.files():
-        if file != chain.files[0]:
-            catalog.storage.delete(file.name)
+    """The first members to be asked send a bad log. Two members lie about their last entry."""
+    async with proxied_cluster(
+        tmp_path / "members", Settings(request_timeout_ms=20_000)
+    ) as cluster:
+        with scheduled(tmp_path, cluster) as schedule:
+            old_index = await schedule.put()
+            await schedule.take()
+            path = f"backup?after={old_index}"
+            nothing_new = await cluster.download(0, path)
+            for _ in range(5):
+                await schedule.put()
+            honest = await cluster.download(3, path)
+            *documents, _ = await cluster.download(0, DOCUMENTS)
+            epochs, log, end = honest
+            first, second, third, _ = cluster.proxies
+            first.claim_index(0, cluster.genesis.record)
+            second.claim_index(10**9, cluster.genesis.record)
 
-    async def answer(request: web.BaseRequest) -> web.Response:
-        if request.path.endswith("/status"):
-            if forgery == "few statuses" and len(claimed_indexes) <= 2:
-                return web.Response(status=503)
-            (asked,) = (place for place in history.places if place.client_port == request.url.port)
-            body = msgspec.json.encode({"name": asked.name, "appliedIndex": claimed_indexes.pop()})
-            scope = scope_of(history.genesis.record, history.genesis.record)
-            signed = scope.signing_bytes("status", bytes.fromhex(request.query["nonce"]) + body)
-            sig = Ed25519Signer.load(asked.data / "identity.key").sign(signed)
-            return web.Response(body=body, headers={"DWCP-Signature": b64encode(sig).decode()})
-        if request.path.endswith("/documents"):
-            own = tuple(
-                witness for witness in documents.witnesses if witness.key == keys[str(request.url)]
-            )
-            return web.Response(body=framed(BackupWitnesses(own)) + framed(BackupEnd(None)))
-        if request.path.endswith("/backup"):
-            return web.Response(body=answers.pop(0))
-        return web.Response(body=msgspec.msgpack.encode(RecordsPage(())))
+            async def send_padded(request: web.BaseRequest) -> web.Response:
+                return web.Response(body=_padding() * 3 + (await second.forward(request)).body)
 
-    runner = web.ServerRunner(web.Server(answer))
-    await runner.setup()
-    try:
-        for place in history.places:
-            tls = place.server_context()
-            await web.TCPSite(runner, "127.0.0.1", place.client_port, ssl_context=tls).start()
-        (taken,) = await asyncio.to_thread(
-            rows, "create", *history.options, "--to", tmp_path, "--incremental", 1
-        )
-    finally:
-        await runner.cleanup()
+            if forgery == "forged":
+                first.repeat([epochs, *FORGERIES["gap"](log.entries, end)])
+                second.repeat([epochs, *FORGERIES["headers only"](log.entries, end)])
+                third.repeat(nothing_new)
+            elif forgery == "padded":
+                first.repeat([epochs, log, *documents, end])
+                second.handlers["backup"] = send_padded
+            else:
+                second.refuses = ("status",)
+                third.refuses = ("status",)
+            taken = await schedule.take(incremental=1)
+
+    assert schedule.asked == {"forged": [0, 1, 2, 3], "padded": [0, 1, 2]}.get(forgery, [0])
     assert ("may lack recent writes" in taken.get("warning", "")) == (forgery == "few statuses")
-    assert b"".join(catalog.read(chain.name(1))) == honest
+    stored = b"".join(schedule.catalog.read(schedule.catalog.chains()[0].name(1)))
+    _, stored_log, witnesses, stored_end = parts_of([stored])
+    assert isinstance(witnesses, BackupWitnesses)
+    assert stored_log.entries[: len(log.entries)] == log.entries  # idle members add entries
+    assert stored_end.certificate.header == stored_log.entries[-1].header
+    assert stored == b"".join(map(framed, (epochs, stored_log, witnesses, stored_end)))
 
 
 def test_a_series_deletes_only_its_own_backups(history: History) -> None:
