@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import base64
+import itertools
 import shutil
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Iterable
+from functools import partial
 from pathlib import Path
 
 import msgspec
 import pytest
 from aiohttp import web
-from aiohttp.test_utils import TestServer
 from msgspec.structs import replace
 
 from dwcp_maintenance.backups import download
@@ -21,65 +20,89 @@ from dwcp_runtime.net.http import http_session
 from dwcp_runtime.progress import Progress
 from dwcp_runtime.tls.trust import pinned
 from support.backups.clock import Clock
-from support.client.members import Members, server_tls
+from support.backups.proxies import DOCUMENTS, ProxiedCluster, Proxy, proxied_cluster, proxied_sites
+from support.client.members import Members, signer
 from support.wait import until
 
-
-@asynccontextmanager
-async def members_at(app: web.Application, prefix: str = "") -> AsyncIterator[Members]:
-    """Four members on one server. Their paths begin with the prefix and their number."""
-    server = TestServer(app)
-    (tls, certificate) = server_tls(0)
-    await server.start_server(ssl=tls)
-    async with server:
-        urls = [str(server.make_url(f"{prefix}/{n}")) for n in range(4)]
-        yield Members(urls=urls, certificates=(certificate,) * 4)
+WITNESS = "backup/witness"
 
 
-async def serve(request: web.Request) -> web.StreamResponse:
-    """Send 100 kB/s. Member 0 never stops."""
+@pytest.fixture
+async def cluster(tmp_path: Path) -> AsyncIterator[ProxiedCluster]:
+    async with proxied_cluster(tmp_path / "members") as cluster:
+        yield cluster
+
+
+def admins_permit(cluster: ProxiedCluster) -> bytes:
+    return download.make_permit(cluster.genesis.record, cluster.operator.admin)
+
+
+def sites_permit(sites: ProxiedCluster) -> bytes:
+    return download.make_permit(sites.genesis.record, signer("paris"), policy_version=1)
+
+
+async def trickle(request: web.BaseRequest, pieces: Iterable[bytes]) -> web.StreamResponse:
+    """Answer over a slow link, which carries 100 pieces per second."""
     response = web.StreamResponse()
     await response.prepare(request)
-    for _ in range(10**6 if request.match_info["member"] == "0" else 10):
-        await response.write(bytes(1000))
+    for piece in pieces:
+        await response.write(piece)
         await asyncio.sleep(0.01)
     return response
 
 
+async def send_endlessly(request: web.BaseRequest) -> web.StreamResponse:
+    return await trickle(request, itertools.repeat(bytes(1000)))
+
+
+async def send_slowly(proxy: Proxy, request: web.BaseRequest) -> web.StreamResponse:
+    honest = await proxy.forward(request)
+    assert honest.status == 200, honest.body
+    pieces = [honest.body[start : start + 10] for start in range(0, len(honest.body), 10)]
+    return await trickle(request, pieces)
+
+
+async def send_padded(proxy: Proxy, size_bytes: int, request: web.BaseRequest) -> web.Response:
+    honest = await proxy.forward(request)
+    assert honest.status == 200, honest.body
+    return web.Response(body=honest.body.ljust(size_bytes))
+
+
 @pytest.mark.thorough
 async def test_only_the_last_f_members_have_a_time_limit(tmp_path: Path) -> None:
-    app = web.Application()
-    app.router.add_get("/{member}/dwcp/v1/backup/witness", serve)
-    async with members_at(app) as cluster, http_session() as http, asyncio.timeout(30):
-        members = list(cluster.genesis.members)
-        permit = download.make_permit(cluster.genesis, cluster.client)
-        files = await download.Downloader(http, permit, pinned, stragglers_s=0.01).witnesses(
-            members, tmp_path, 1
-        )
+    async with proxied_sites(tmp_path) as sites, http_session() as http, asyncio.timeout(60):
+        endless, *others = sites.proxies
+        endless.handlers[WITNESS] = send_endlessly
+        for proxy in others:
+            proxy.handlers[WITNESS] = partial(send_slowly, proxy)
+        members = list(sites.genesis.record.members)
+        downloader = download.Downloader(http, sites_permit(sites), pinned, stragglers_s=0.01)
+        files = await downloader.witnesses(members, tmp_path, 1)
     assert files.keys() == {member.identity for member in members[1:]}
 
 
-async def test_an_endless_backup_ends_at_twice_the_quota(tmp_path: Path) -> None:
-    app = web.Application()
-    app.router.add_get("/{member}/dwcp/v1/backup", serve)
-    async with members_at(app) as cluster, http_session() as http, asyncio.timeout(30):
-        liar = cluster.genesis.members[0]
-        with pytest.raises(download.NotTakenError, match="longer than 4144 bytes"):
-            await download.Downloader(http, b"", pinned, extra_bytes_max=144).backup(
-                liar, tmp_path / "file", quota_bytes=2000
-            )
-
-
-async def test_downloads_end_even_if_no_member_finishes(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+async def test_an_endless_backup_ends_at_twice_the_quota(
+    cluster: ProxiedCluster, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(download, "time", Clock())
-    app = web.Application()
-    app.router.add_get("/{member}/{copy}/dwcp/v1/backup/documents", serve)
-    async with members_at(app, "/0") as cluster, http_session() as http, asyncio.timeout(30):
-        record = cluster.genesis
+    cluster.proxies[0].handlers["backup"] = send_endlessly
+    liar = cluster.genesis.record.members[0]
+    async with http_session() as http, asyncio.timeout(30):
+        downloader = download.Downloader(http, admins_permit(cluster), pinned, extra_bytes_max=144)
+        with pytest.raises(download.NotTakenError, match="longer than 4144 bytes"):
+            await downloader.backup(liar, tmp_path / "file", quota_bytes=2000)
+
+
+@pytest.mark.thorough
+async def test_downloads_end_even_if_no_member_finishes(
+    cluster: ProxiedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for proxy in cluster.proxies:
+        proxy.handlers[DOCUMENTS] = send_endlessly
+    async with http_session() as http, asyncio.timeout(30):
+        downloader = download.Downloader(http, admins_permit(cluster), pinned, all_s_max=0.05)
+        monkeypatch.setattr(download, "time", Clock())
         with pytest.raises(download.NotTakenError, match="did not finish in 0 s"):
-            await download.Downloader(http, b"", pinned, all_s_max=0.05).documents(record, tmp_path)
+            await downloader.documents(cluster.genesis.record, tmp_path)
 
 
 def test_a_permit_lasts_15_minutes(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -92,28 +115,26 @@ def test_a_permit_lasts_15_minutes(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.thorough
 async def test_other_sites_get_no_full_permit_and_may_send_only_16_mib(tmp_path: Path) -> None:
-    permits = []
-
-    async def answer(request: web.Request) -> web.Response:
-        permit = base64.b64decode(request.headers[download.PERMIT_HEADER])
-        permits.append(msgspec.msgpack.decode(permit, type=Permit))
-        return web.Response(body=bytes(16 * 1024**2 + int(request.match_info["member"])))
-
-    app = web.Application()
-    app.router.add_get("/{member}/{path:.*}", answer)
-    async with members_at(app) as cluster, http_session() as http:
-        at_limit, above_limit, *_ = cluster.genesis.members
-        downloader = download.Downloader(
-            http, download.make_permit(cluster.genesis, cluster.admin), pinned
-        )
-        files = await downloader.witnesses([at_limit, above_limit], tmp_path)
-        assert files.keys() == {at_limit.identity}
+    async with proxied_sites(tmp_path) as sites, http_session() as http:
+        own, at_limit, above_limit, _ = sites.proxies
+        at_limit.handlers[WITNESS] = partial(send_padded, at_limit, 16 * 1024**2)
+        above_limit.handlers[WITNESS] = partial(send_padded, above_limit, 16 * 1024**2 + 1)
+        for path in (DOCUMENTS, "backup"):
+            own.handlers[path] = partial(send_padded, own, 16 * 1024**2 + 1)
+        record = sites.genesis.record
+        own_member, *others = record.members
+        downloader = download.Downloader(http, sites_permit(sites), pinned)
+        files = await downloader.witnesses(others[:2], tmp_path)
+        assert files.keys() == {others[0].identity}
+        permits = [
+            msgspec.msgpack.decode(request.permit, type=Permit)
+            for request in sites.seen
+            if request.path == WITNESS
+        ]
         assert {permit.sig for permit in permits} == {bytes(64)}
 
-        assert await downloader.documents(
-            replace(cluster.genesis, members=(above_limit,)), tmp_path
-        )
-        await downloader.backup(above_limit, tmp_path / "state", quota_bytes=0)
+        assert await downloader.documents(replace(record, members=(own_member,)), tmp_path)
+        await downloader.backup(own_member, tmp_path / "state", quota_bytes=0)
     assert (tmp_path / "state").stat().st_mode & 0o777 == 0o600
     shutil.rmtree(tmp_path)
 
@@ -121,37 +142,47 @@ async def test_other_sites_get_no_full_permit_and_may_send_only_16_mib(tmp_path:
 @pytest.mark.thorough
 @pytest.mark.parametrize(("late_s", "is_awaited"), [(3000, True), (3100, False)])
 async def test_a_straggler_gets_three_times_as_long_as_the_others_took(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, late_s: int, *, is_awaited: bool
+    cluster: ProxiedCluster,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    late_s: int,
+    *,
+    is_awaited: bool,
 ) -> None:
     """The third member takes 1000 s. The event loop's clock then jumps to the last answer."""
+    permit = admins_permit(cluster)
     clock = Clock(now_s=700.0)
     monkeypatch.setattr(download, "time", clock)
     monkeypatch.setattr(download, "PAUSE_S_MAX", 10**6)
     loop = asyncio.get_running_loop()
     loop_time = loop.time
     reports: list[Progress] = []
+    _, _, third, last = cluster.proxies
 
     async def let_the_downloader_react() -> None:
         for _ in range(20):
             await asyncio.sleep(0)
 
-    async def answer(request: web.Request) -> web.Response:
-        if request.match_info["member"] == "2":
-            await until(lambda: len(reports) == 2, what="the quick downloads")
-            await let_the_downloader_react()
-            clock.sleep(1000)
-        if request.match_info["member"] == "3":
-            await until(lambda: len(reports) == 3, what="the other downloads")
-            await let_the_downloader_react()
-            monkeypatch.setattr(loop, "time", lambda: loop_time() + late_s)
-            await let_the_downloader_react()
-        return web.Response(body=b"documents")
+    async def answer_third(request: web.BaseRequest) -> web.Response:
+        honest = await third.forward(request)
+        await until(lambda: len(reports) == 2, what="the quick downloads")
+        await let_the_downloader_react()
+        clock.sleep(1000)
+        return honest
 
-    app = web.Application()
-    app.router.add_get("/{member}/dwcp/v1/backup/documents", answer)
-    async with members_at(app) as cluster, http_session() as http:
+    async def answer_last(request: web.BaseRequest) -> web.Response:
+        honest = await last.forward(request)
+        await until(lambda: len(reports) == 3, what="the other downloads")
+        await let_the_downloader_react()
+        monkeypatch.setattr(loop, "time", lambda: loop_time() + late_s)
+        await let_the_downloader_react()
+        return honest
+
+    third.handlers[DOCUMENTS] = answer_third
+    last.handlers[DOCUMENTS] = answer_last
+    async with http_session() as http:
         downloader = download.Downloader(
-            http, b"", pinned, stragglers_s=60.0, on_progress=reports.append
+            http, permit, pinned, stragglers_s=60.0, on_progress=reports.append
         )
-        files = await downloader.documents(cluster.genesis, tmp_path)
+        files = await downloader.documents(cluster.genesis.record, tmp_path)
     assert len(files) == (4 if is_awaited else 3)
