@@ -31,8 +31,8 @@ from dwcp_protocol.cluster.backup import (
     parts_of,
 )
 from dwcp_protocol.cluster.log import Batch, Entry
+from dwcp_protocol.messages.epoch_chain import RECENT_MAX
 from dwcp_protocol.messages.records import Settings
-from dwcp_replica.consensus.epochs import past_epochs
 from dwcp_replica.store.store import ROOT, Root, Store
 from support.backups.history import History, rows, run, times_of_writes
 from support.backups.proxies import DOCUMENTS, proxied_cluster
@@ -344,10 +344,10 @@ def test_a_series_deletes_only_its_own_backups(history: History) -> None:
     assert lineage == backup.replace(".dwcpbackup", ".lineage")
 
 
+@pytest.mark.timeout(600)
 async def test_an_incremental_backup_spans_epochs_whose_records_were_dropped(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path,
 ) -> None:
-    monkeypatch.setattr(past_epochs, "RECENT_MAX", 1)
     async with History(tmp_path) as cluster:
         folder = tmp_path / "backups"
         folder.mkdir()
@@ -365,7 +365,8 @@ async def test_an_incremental_backup_spans_epochs_whose_records_were_dropped(
             await cluster.operator.post(cluster.places, order)
             await reach(cluster.http, cluster.places, records.current.epoch + 1)
             await cluster.writer.follow(cluster.http, cluster.places[0])
-            await cluster.write(15)
+            if records.current.epoch > RECENT_MAX:
+                await cluster.write(15)
         assert "warning" not in await cluster.create(folder, "--incremental", 1)
     assert len(list(folder.glob("*Z.dwcpbackup"))) == 1, "the second one is not a full backup"
 

@@ -11,10 +11,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from dwcp_maintenance.backups import replay as replay_module
 from dwcp_maintenance.backups.catalog import Catalog
 from dwcp_maintenance.backups.errors import BackupError, RefutedBackupError, UnprovenBackupError
-from dwcp_maintenance.backups.replay import Replay, Verified
+from dwcp_maintenance.backups.replay import LINKS_PER_PART, Replay, Verified
 from dwcp_protocol.cluster.backup import (
     BackupEntries,
     BackupLinks,
@@ -22,13 +21,14 @@ from dwcp_protocol.cluster.backup import (
     framed,
     parts_of,
 )
+from dwcp_protocol.messages.operations import PutRequest
 from dwcp_protocol.messages.records import OTHER_FORMAT
 from dwcp_protocol.trusted_history import TrustedHistory
 from dwcp_replica.store.backup.documents import document_parts, witness_of
 from dwcp_replica.store.backup.loss import Loss
 from dwcp_runtime.progress import Progress
 from support.backups.disks import Cluster
-from support.backups.ledger import WALL_MS, save
+from support.backups.ledger import WALL_MS, Ledger, save
 from support.client.members import signer
 
 pytestmark = pytest.mark.thorough
@@ -144,12 +144,17 @@ def test_the_documents_are_the_last_ones_up_to_that_time(at_ms: int, documents_m
     assert replay.finish().documents_ms == WALL_MS + documents_ms
 
 
-def test_a_cut_copy_proves_its_entries_with_the_later_headers(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(replay_module, "LINKS_PER_PART", 3)
-    copy = copy_until(Cluster("abcdefgh").log(), time_of_entry(3))
-    assert [len(part.headers) for part in copy if isinstance(part, BackupLinks)] == [3, 3, 1]
+def test_a_cut_copy_proves_its_entries_with_the_later_headers() -> None:
+    ledger = Ledger()
+    for _ in range(1 + LINKS_PER_PART + 1):
+        ledger.write(PutRequest(b"key", b""))
+    head, *_, witnesses, end = ledger.log()
+    in_one_part = [head, BackupEntries(tuple(ledger.entries)), witnesses, end]
+    copy = copy_until(in_one_part, time_of_entry(3))
+    assert [len(part.headers) for part in copy if isinstance(part, BackupLinks)] == [
+        LINKS_PER_PART,
+        1,
+    ]
     assert restore(copy).origin.index == 3
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sqlite3
 from pathlib import Path
 from typing import Any
@@ -40,6 +41,11 @@ def volume(tmp_path: Path) -> Path:
 def damage_state(volume: Path) -> None:
     file = volume / "state/live/data.mdb"
     file.write_bytes(file.read_bytes().replace(b"value of a", b"VALUE OF A"))
+
+
+def enlarge_state(volume: Path) -> None:
+    """Add a free page beyond the size of a small state."""
+    os.truncate(volume / "state/live/data.mdb", stopped_member.SMALL_STATE_BYTES_MAX + 4096)
 
 
 @pytest.mark.parametrize("until", [4, 5, 6])
@@ -84,11 +90,9 @@ def test_a_damaged_state_far_behind_does_not_matter(volume: Path) -> None:
     assert log_loss(back_up(volume.parent)) == "writes-after=9"
 
 
-def test_searching_a_large_state_shows_its_progress(
-    volume: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(stopped_member, "SMALL_STATE_BYTES_MAX", 0)
+def test_searching_a_large_state_shows_its_progress(volume: Path) -> None:
     damage_state(volume)
+    enlarge_state(volume)
     reports: list[Progress] = []
     with pytest.raises(BackupError, match="a record is damaged"):
         back_up(volume, on_progress=reports.append)
@@ -98,10 +102,8 @@ def test_searching_a_large_state_shows_its_progress(
     )
 
 
-def test_damage_that_is_found_late_is_reported_once_too(
-    volume: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(stopped_member, "SMALL_STATE_BYTES_MAX", 0)
+def test_damage_that_is_found_late_is_reported_once_too(volume: Path) -> None:
+    enlarge_state(volume)
     Cluster("ab").disk("stranger").save(volume.parent)
     warnings: list[str] = []
 
