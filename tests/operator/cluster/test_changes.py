@@ -29,7 +29,7 @@ from dwcp_operator.resource.cluster import (
     RESTART_ANNOTATION,
     ROTATE_KEYS_ANNOTATION,
 )
-from support.kube.simulated.platform import Clock
+from support.backups.clock import Clock
 
 IDLE = Resource(
     {
@@ -135,7 +135,6 @@ def test_only_a_new_state_postpones_the_deadline() -> None:
 def test_a_wait_shows_progress_and_ends_when_it_stops(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = Clock()
     monkeypatch.setattr(changes, "time", clock)
-    monkeypatch.setattr(changes, "POLL_S", 0)
     amounts = iter(range(50))
     step = {"type": "Progressing", "status": "True", "reason": "Copying", "message": "waiting"}
 

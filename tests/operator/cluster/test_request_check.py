@@ -8,12 +8,14 @@ from collections.abc import AsyncIterator
 import pytest
 
 from dwcp import Client, Limits
+from dwcp_operator.cluster import request_check
 from dwcp_operator.cluster.request_check import QuorumProof, RequestCheck, site_pause_s
 from dwcp_operator.plan.observation import RequestResult
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.sessions import SessionLimits
 from support.client.loopback import Loopback, altered
 from support.client.members import signer
+from support.kube.simulated.platform import Clock
 from support.wait import until
 
 
@@ -122,11 +124,14 @@ async def test_a_proof_of_a_quorum_ends_when_other_members_are_seen(cluster: Loo
 async def test_a_passing_stall_causes_no_check(
     cluster: Loopback, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    clock = Clock()
+    monkeypatch.setattr(request_check, "time", clock)
     check = RequestCheck(lambda: ["web"], lambda name: connect(cluster, name), every_s=600)
     check.start_if_due(10_000, "idle")
     await check.wait_for_first(10)
     tasks = asyncio.all_tasks()
     check.start_if_due(10_000, "stuck")
-    monkeypatch.setattr("dwcp_operator.cluster.request_check.QUIET_S", 0)
+    check.start_if_due(10_000, "idle")
+    clock.now_s += 2 * request_check.QUIET_S
     check.start_if_due(10_000, "idle")
     assert asyncio.all_tasks() <= tasks

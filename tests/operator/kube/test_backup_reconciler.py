@@ -14,7 +14,7 @@ import pytest
 
 from dwcp_maintenance.backups.pod_progress import published
 from dwcp_operator.cluster.metrics import OperatorMetrics
-from dwcp_operator.kube import job_progress
+from dwcp_operator.kube import backup_reconciler, job_progress
 from dwcp_operator.kube.api import ApiError
 from dwcp_operator.kube.backup_reconciler import BackupReconciler
 from dwcp_operator.kube.backup_schedule import Schedule
@@ -29,6 +29,7 @@ from dwcp_runtime.identity import Ed25519Signer
 from dwcp_runtime.progress import Progress, ignore_progress
 from dwcp_runtime.server.probe_settings import PROGRESS_PORT_VARIABLE
 from support.kube.apiserver import ApiServer, merged, now, serving
+from support.kube.simulated.platform import Clock
 from support.kube.subjects import resource, subject
 from support.replica.ports import free_port
 
@@ -357,6 +358,8 @@ def progress_port(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_an_attempt_shows_its_progress_until_it_stalls(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    clock = Clock()
+    monkeypatch.setattr(backup_reconciler, "time", clock)
     async with serving() as (server, api):
         put_cluster(server)
         server.put("dwcpbackups", backup())
@@ -369,7 +372,7 @@ async def test_an_attempt_shows_its_progress_until_it_stalls(
             await reconciler.round()
         assert status(server)["progress"] == "storing the backup: 1.0 of 2.0 GiB"
 
-        monkeypatch.setattr(job_progress, "DEADLINE_S", 0)
+        clock.now_s += job_progress.DEADLINE_S
         await reconciler.round()
         assert "made no progress" in condition_of(server, "Complete")["message"]
         assert "progress" not in status(server)
@@ -614,20 +617,21 @@ async def test_a_crash_is_shown_until_a_round_succeeds_and_the_last_result_stays
 
 
 async def test_the_permit_of_a_running_attempt_is_renewed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dwcp_operator.kube.backup_reconciler.RENEW_S", 0)
+    clock = Clock()
+    monkeypatch.setattr(backup_reconciler, "time", clock)
     async with serving() as (server, api):
         put_cluster(server)
         server.put("dwcpbackups", backup())
         reconciler = new_reconciler(api)
-        with monkeypatch.context() as patch:
-            patch.setattr("dwcp_operator.kube.backup_reconciler.PERMIT_MS", 60_000)
-            await reconciler.round()
+        await reconciler.round()
+        await reconciler.round()
+        clock.now_s += backup_reconciler.RENEW_S
         await reconciler.round()
         (name,) = server.names("pods")
         secret = server.objects["secrets", "shop", name]
         permit = msgspec.msgpack.decode(build.data_of(secret)["permit"], type=Permit)
         assert not secret.get("immutable")
-        assert permit.expires_ms / 1000 > time.time() + 60
+        assert permit.expires_ms == clock.time() * 1000 + backup_reconciler.PERMIT_MS
         assert permit == permit.signed(bytes.fromhex(GENESIS), ADMIN)
 
 

@@ -7,6 +7,7 @@ from typing import Any
 import aiohttp
 import pytest
 
+from dwcp_operator.kube import placement
 from dwcp_operator.kube.nodes import REQUIRED, KubeNode
 from dwcp_operator.kube.objects.pod import ZONE_LABEL
 from dwcp_operator.kube.placement import PLACE, ROOM_WAIT_S
@@ -14,6 +15,7 @@ from dwcp_operator.plan.observation import NodeState
 from support.kube.apiserver import ApiServer, Object, now, serving
 from support.kube.genesis_setup import platform_of, published, reconciler
 from support.kube.rounds import rounds
+from support.kube.simulated.platform import Clock
 from support.kube.subjects import resource
 
 ZONES = {"zones": [{"name": zone, "nodeSelector": {ZONE_LABEL: zone}} for zone in "dcba"]}
@@ -92,12 +94,16 @@ async def test_founders_are_spread_and_a_new_operator_knows_where_they_were() ->
 
 
 async def test_a_place_counts_as_refused_if_its_pod_is(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dwcp_operator.kube.placement.ROOM_WAIT_S", 0)
+    clock = Clock()
+    monkeypatch.setattr(placement, "time", clock)
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         add_nodes(server)
         server.invalid = lambda body: "forbidden" if "nodeAffinity" in str(body) else ""
         server.put("dwcpclusters", resource())
-        await rounds(reconciler(api, http), 5)
+        loop = reconciler(api, http)
+        for _ in range(5):
+            await rounds(loop, 1)
+            clock.now_s += placement.ROOM_WAIT_S
         assert len(server.names("pods")) == 4
 
 

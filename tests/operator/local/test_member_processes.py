@@ -13,6 +13,7 @@ from dwcp_operator.local.member_processes import MemberProcesses, Run
 from dwcp_operator.local.prepare import prepare
 from dwcp_operator.local.processes import member_command
 from dwcp_operator.resource.manifest import load_manifest
+from support.kube.simulated.platform import Clock
 from support.wait import until_sync
 
 MANIFEST = load_manifest(
@@ -81,9 +82,11 @@ def test_the_restart_count_is_reset_after_a_member_stays_ready(
 ) -> None:
     processes = stage.processes
     assert stage.ended(stage.start(0)).attempts == 1
+    clock = Clock()
+    monkeypatch.setattr(member_processes, "time", clock)
     processes.note_ready("demo-0", ready=True)
     processes.note_ready("demo-0", ready=True)
     assert processes.poll("demo-0").attempts == 1, "ready, but not for long"
-    monkeypatch.setattr(member_processes, "STEADY_S", 0.0)
+    clock.now_s += member_processes.STEADY_S
     processes.note_ready("demo-0", ready=True)
     assert processes.poll("demo-0").attempts == 0
