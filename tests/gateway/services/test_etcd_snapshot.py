@@ -43,7 +43,9 @@ async def test_a_gateway_without_a_temporary_directory_says_what_it_needs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running() as gateway:
-        monkeypatch.setattr(etcd_snapshot, "MEMORY_BYTES_MAX", 1)
+        value = bytes(1024**2)
+        for number in range(etcd_snapshot.MEMORY_BYTES_MAX // len(value) + 1):
+            await gateway.client.put(f"key-{number}", value)
         monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "missing"))
         with pytest.raises(errors.Refused, match="TMPDIR"):
             await etcd_snapshot.snapshot_file(gateway.backend)

@@ -38,10 +38,8 @@ async def test_a_caller_that_takes_no_answers_is_not_read(size_bytes: int, ahead
     assert asyncio.all_tasks() == before
 
 
-async def test_the_streams_of_one_caller_share_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pipeline, "CALLER_AHEAD_MAX", 10)
-
-    async def read_ahead(streams: AsyncExitStack, address: str, count: int = 100) -> int:
+async def test_the_streams_of_one_caller_share_a_limit() -> None:
+    async def read_ahead(streams: AsyncExitStack, address: str, count: int = 1000) -> int:
         read = []
         rights = Rights()
         rights.caller = Caller(address=address)
@@ -55,8 +53,14 @@ async def test_the_streams_of_one_caller_share_a_limit(monkeypatch: pytest.Monke
         await anext(await streams.enter_async_context(aclosing(answers)))
         return len(read)
 
+    stream_max = pipeline.AHEAD_MAX + 1  # the last request waits for room
     async with AsyncExitStack() as lasting:
         await read_ahead(lasting, "a", count=1)
         async with AsyncExitStack() as ending:
-            assert [await read_ahead(ending, address) for address in "aab"] == [10, 1, 10]
-        assert await read_ahead(lasting, "a") == 10
+            waiting_per_stream = pipeline.AHEAD_MAX - 1  # we take one answer
+            full_streams, rest = divmod(pipeline.CALLER_AHEAD_MAX, waiting_per_stream)
+            for _ in range(full_streams):
+                assert await read_ahead(ending, "a") == stream_max
+            counts = [await read_ahead(ending, address) for address in "aab"]
+            assert counts == [rest, 1, stream_max]
+        assert await read_ahead(lasting, "a") == stream_max

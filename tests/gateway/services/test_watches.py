@@ -154,22 +154,23 @@ async def test_progress_is_not_reported_before_a_watch_begins(
 
 
 async def test_a_large_revision_comes_in_fragments(
-    monkeypatch: pytest.MonkeyPatch, channel: grpc.aio.Channel, gateway: Running
+    channel: grpc.aio.Channel, gateway: Running
 ) -> None:
-    monkeypatch.setattr(watches, "FRAGMENT_BYTES", 2000)
     gateway.backend.limits.responses_waiting_max = 1
+    for number in range(20):
+        await gateway.client.put(b"k%02d" % number, bytes(900_000 if number < 6 else 9))
     stream = WatchStream(channel)
     for _ in range(3):  # their fragments must not mix
-        await stream.create(b"k", range_end=b"l", fragment=True)
+        await stream.create(b"k", range_end=b"l", fragment=True, prev_kv=True)
     txn = channel.unary_unary("/etcdserverpb.KV/Txn", pb.TxnRequest.SerializeToString)
-    puts = [pb.PutRequest(key=b"k%02d" % n, value=b"v" * (900 if n < 6 else 9)) for n in range(20)]
+    puts = [pb.PutRequest(key=b"k%02d" % n, value=b"v") for n in range(20)]
     await txn(pb.TxnRequest(success=[pb.RequestOp(request_put=put) for put in puts]))
     received_keys: list[bytes] = []
     parts = 0
     more = True
     while more:
         part = await stream.next()
-        assert part.ByteSize() < 2000
+        assert part.ByteSize() < watches.FRAGMENT_BYTES
         received_keys += [event.kv.key for event in part.events]
         more = part.fragment
         parts += 1
@@ -214,15 +215,15 @@ async def test_idle_watches_outlive_a_compaction_and_get_progress_if_they_asked(
     assert response.events
 
 
-async def test_a_watch_that_nobody_reads_holds_few_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(subscription, "BYTES_WAITING_MAX", 2 * watches.LARGE_BYTES)
+@pytest.mark.thorough
+async def test_a_watch_that_nobody_reads_holds_few_bytes() -> None:
     async with running() as gateway, asyncio.timeout(WAIT_S):
         stream = watches.WatchCall(gateway.backend)
         await stream.handle(pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k")))
         await stream.next()
         (entry,) = stream._watches.values()
-        value = bytes(watches.LARGE_BYTES)
-        written = [(await gateway.client.put("k", value)).revision for _ in range(5)]
+        value = bytes(subscription.BYTES_WAITING_MAX // 4)
+        written = [(await gateway.client.put("k", value)).revision for _ in range(7)]
         await until(lambda: entry.watch._is_paused, what="the watch pauses")
         assert stream._responses.qsize() <= 1
 
