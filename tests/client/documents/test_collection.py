@@ -233,11 +233,11 @@ def database_bytes(path: Path) -> int:
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(180)
 async def test_with_default_settings_endless_editing_takes_no_more_memory_or_disk(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path,
 ) -> None:
     """Two authors edit at the same time. One has a folder, and the other restarts without one."""
-    monkeypatch.setattr(compaction, "WORTH_BYTES", 150_000)
     (tmp_path / "replicas").mkdir()
     async with (
         cluster(tmp_path / "replicas", limits=frequent_checks()) as here,
@@ -261,13 +261,15 @@ async def test_with_default_settings_endless_editing_takes_no_more_memory_or_dis
                     for doc in (notes, bob.doc("notes")):
                         with doc.edit() as edit:
                             edit.delete("body", 0, edit.length("body", "text"))
-                            edit.insert("body", 0, "x" * 1000)
+                            edit.insert("body", 0, "x" * 8000)
                             edit.increment("edits")
                 await bob.doc("notes").safe()
             await notes.safe()
             for store in (member.store, synchronizer_of(notes).store):
                 await until(
-                    lambda store=store: store.find("notes").operations_bytes < 150_000,
+                    lambda store=store: (
+                        store.find("notes").operations_bytes < compaction.WORTH_BYTES
+                    ),
                     what="old edits are deleted",
                     timeout_s=30,
                 )

@@ -129,13 +129,11 @@ class TestBudget:
         assert replica.view() == {}
         assert replica.heads == []
 
-    def test_a_local_edit_over_the_budget_fails_at_once(
-        self, monkeypatch: pytest.MonkeyPatch
-    ) -> None:
-        monkeypatch.setattr(meter, "OPERATION_STEPS_MAX", 100)
+    @pytest.mark.thorough
+    def test_a_local_edit_over_the_budget_fails_at_once(self) -> None:
         replica = document()
         with pytest.raises(BadEdit, match="use several"), replica.edit(signers(1)[0], 0) as edit:
-            edit.set("list", list(range(100)))
+            edit.set("list", [0] * meter.OPERATION_STEPS_MAX)
         assert replica.view() == {}
 
     def test_a_text_of_a_million_characters_fits_the_budget(self) -> None:

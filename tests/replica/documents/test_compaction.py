@@ -28,12 +28,13 @@ def edited(count: int) -> Document:
     return notes
 
 
-def test_edits_are_due_by_age_by_size_or_for_lack_of_room(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_edits_are_due_by_age_by_size_or_for_lack_of_room() -> None:
     notes = edited(20)
     assert due(notes, old=0, durable=20, used=0.6, rounds=0) is None
     assert due(notes, old=5, durable=20, used=0, rounds=0) == Due(5, 5)
     assert due(notes, old=0, durable=19, used=0.7, rounds=0) == Due(19, 19)
-    monkeypatch.setattr(compaction, "WORTH_BYTES", notes.operations_bytes)
+    for _ in range(2):
+        typed(notes, 0, "x" * (compaction.WORTH_BYTES // 2))
     assert due(notes, old=0, durable=18, used=0, rounds=0) == Due(18, 18)
 
 

@@ -128,10 +128,10 @@ def test_an_empty_document_is_not_kept() -> None:
     assert len(pair.a.store) == len(pair.b.store) == 0
 
 
-def test_the_exchanges_of_a_link_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(exchanges_module, "EXCHANGES_MAX", 10)
+@pytest.mark.thorough
+def test_the_exchanges_of_a_link_are_limited() -> None:
     pair = Pair()
-    names = [f"doc {number}" for number in range(30)]
+    names = [f"doc {number}" for number in range(exchanges_module.EXCHANGES_MAX + 20)]
     for name in names:
         pair.write(name, "hello")
         pair.exchange()

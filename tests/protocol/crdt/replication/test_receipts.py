@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from dwcp_protocol.crdt import Outbox, OutboxFull, Voters, make_receipt
+from dwcp_protocol.crdt.replication.receipts import OUTBOX_MAX
 from dwcp_protocol.messages.documents.operations import Operation, Receipt
 from dwcp_protocol.messages.signing import Scope
 from dwcp_runtime.identity import Ed25519Signer, Ed25519Verifier
@@ -90,10 +91,11 @@ def test_receipts_of_an_earlier_epoch_do_not_count() -> None:
     assert outbox.unsafe() == []
 
 
-def test_the_outbox_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dwcp_protocol.crdt.replication.receipts.OUTBOX_MAX", 1)
+@pytest.mark.thorough
+def test_the_outbox_is_bounded() -> None:
     outbox = new_outbox()
-    outbox.add(edited())
+    for number in range(OUTBOX_MAX):
+        outbox.add(edited(str(number)))
     with pytest.raises(OutboxFull, match="wait for receipts"):
         outbox.add(edited("other"))
 
