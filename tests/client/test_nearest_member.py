@@ -11,6 +11,7 @@ from dwcp import Client, Limits
 from dwcp.driver.driver import driver_of
 from dwcp_protocol.messages.operations import KeyValue
 from dwcp_protocol.messages.watch import WatchEvent, hashed_events
+from dwcp_replica.api.withheld_replies import WITHHELD_BYTES_MAX
 from support.client.inside import make_nearest, sockets_of
 from support.client.loopback import Loopback, altered
 from support.client.watching import take
@@ -76,13 +77,12 @@ async def test_a_neighbour_cannot_falsify_the_results_of_a_write(
 
 
 @pytest.mark.thorough
-async def test_members_forget_the_results_that_the_client_has(
-    client: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("dwcp_replica.api.withheld_replies.WITHHELD_BYTES_MAX", 3 * len(VALUE))
-    for _ in range(6):
-        await client.put(KEYS[0], VALUE, prev_kv=True)
-    assert sum(socket.received_bytes for socket in sockets_of(client)) < 7 * len(VALUE)
+async def test_members_forget_the_results_that_the_client_has(client: Client) -> None:
+    value = bytes(1024**2)
+    count = WITHHELD_BYTES_MAX // len(value) + 3
+    for _ in range(count):
+        await client.put(KEYS[0], value, prev_kv=True)
+    assert sum(socket.received_bytes for socket in sockets_of(client)) < (count + 1) * len(value)
 
 
 def test_a_hash_cannot_pass_for_the_value_of_an_event() -> None:

@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from collections.abc import Callable
 from contextlib import AsyncExitStack
@@ -99,24 +100,22 @@ async def test_each_watch_sees_what_it_asked_for(client: Client) -> None:
 
 
 @pytest.mark.thorough
-async def test_a_watch_of_the_past_catches_up_and_joins_the_others(
-    client: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(broadcast, "RECENT_EVENTS_MAX", 5)
-
+async def test_a_watch_of_the_past_catches_up_and_joins_the_others(client: Client) -> None:
+    count = broadcast.RECENT_EVENTS_MAX + 15
     async with client.watch("k") as live:
-        for number in range(20):
-            await client.put("k", str(number))
-        await take(live, 20)
+        await asyncio.gather(*(client.put("k", str(number)) for number in range(count)))
+        await take(live, count)
         async with client.watch("k", start_revision=2) as past:
             assert streams(client) == 2, "its first events are no longer cached"
-            await client.put("k", "20")
-            responses = await take(past, 21)
-            assert [int(response.events[0].kv.value) for response in responses] == list(range(21))
+            await client.put("k", str(count))
+            responses = await take(past, count + 1)
+            values = [int(response.events[0].kv.value) for response in responses]
+            assert values == list(range(count + 1))
             await until(lambda: streams(client) == 1, what="the streams have merged")
-            async with client.watch("k", start_revision=20) as recent:
+            async with client.watch("k", start_revision=count) as recent:
                 assert streams(client) == 1
-                assert [response.revision for response in await take(recent, 3)] == [20, 21, 22]
+                revisions = [response.revision for response in await take(recent, 3)]
+                assert revisions == [count, count + 1, count + 2]
 
 
 @pytest.mark.slow

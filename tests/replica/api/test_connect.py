@@ -12,6 +12,7 @@ import aiohttp
 import msgspec
 import pytest
 
+from dwcp_protocol.limits.channel import QUEUE_BYTES_MAX
 from dwcp_protocol.messages.constants import MAX_ENVELOPE_BYTES
 from dwcp_protocol.messages.envelope import BusyReply, ClaimSession, Envelope, Rejected, Reply
 from dwcp_protocol.messages.hello import GATEWAYS_LISTED_MAX, GatewayNote
@@ -213,10 +214,7 @@ async def test_invalid_frames_are_rejected_and_oversized_or_text_frames_close_th
 
 
 @pytest.mark.slow
-async def test_a_client_that_does_not_read_is_dropped(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("dwcp_protocol.limits.channel.QUEUE_BYTES_MAX", 1024 * 1024)
+async def test_a_client_that_does_not_read_is_dropped(tmp_path: Path) -> None:
     async with Tasks(tmp_path) as cluster:
         client = await cluster.bootstrap()
         place = cluster.places[0]
@@ -225,7 +223,7 @@ async def test_a_client_that_does_not_read_is_dropped(
         # more answers than the channel can hold
         async with _connection(cluster, place, client.signer) as ws:
             await ws.send_bytes(msgspec.msgpack.encode(ClaimSession(client.session)))
-            for _ in range(50):
+            for _ in range(QUEUE_BYTES_MAX // 1_000_000 + 50):
                 await cluster.http.post(place, client.envelope(RangeRequest(b"k")))
                 if await cluster.http.metric(place, dropped):
                     break

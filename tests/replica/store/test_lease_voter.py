@@ -23,7 +23,13 @@ from dwcp_protocol.messages.operations import (
 from dwcp_protocol.messages.records import Protocol
 from dwcp_replica.consensus.replica import Replica
 from dwcp_replica.store.kv.limits import KeyLimits
-from dwcp_replica.store.lease_voter import GIVE_UP_MS, IDLE_MS, POLL_MS, LeaseVoter
+from dwcp_replica.store.lease_voter import (
+    GIVE_UP_MS,
+    IDLE_MS,
+    POLL_MS,
+    RENEWALS_PER_POLL,
+    LeaseVoter,
+)
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.store import Store
 from dwcp_runtime.identity import Ed25519Signer, Ed25519Verifier
@@ -117,19 +123,18 @@ def test_a_lease_that_is_renewed_in_time_has_only_its_newest_timers() -> None:
         assert alone.voter.timers == 2
 
 
-def test_each_lease_gets_its_timers_once_also_after_a_state_transfer(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr("dwcp_replica.store.lease_voter.RENEWALS_PER_POLL", 4)
+@pytest.mark.thorough
+def test_each_lease_gets_its_timers_once_also_after_a_state_transfer() -> None:
     alone = Alone()
-    for lease_id in range(20, 0, -1):
+    count = 2 * RENEWALS_PER_POLL + 4
+    for lease_id in range(count, 0, -1):
         alone.keys.execute(LeaseGrantRequest(4, lease_id), 1000)
-        if lease_id == 11:
+        if lease_id == count // 2 + 1:
             alone.wait(500)
     alone.store.begin_transfer((alone.store.applied_index, alone.store.digest()))
     alone.store.end_transfer()
     alone.wait(500)
-    assert alone.voter.timers == 2 * 20
+    assert alone.voter.timers == 2 * count
     alone.wait(4000)
     assert alone.store.key_store.keys.head.leases == 0
 

@@ -13,16 +13,11 @@ from dwcp_protocol.messages.constants import CLUSTER_VERSION
 from dwcp_protocol.messages.records import Protocol, scope_of
 from dwcp_replica.consensus.epochs import version
 from dwcp_replica.consensus.rules.proposals import check_envelopes
+from dwcp_replica.store.lease_voter import IDLE_MS
 from support.consensus.conversation import Conversation
 
 OLD = CLUSTER_VERSION
 NEW = CLUSTER_VERSION + 1
-
-
-@pytest.fixture(autouse=True)
-def short_times(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(version, "TRIAL_MS", 3000)
-    monkeypatch.setattr(version, "OFFER_MS", 1500)
 
 
 def update(talk: Conversation, members: Iterable[int], supported: int) -> None:
@@ -30,6 +25,14 @@ def update(talk: Conversation, members: Iterable[int], supported: int) -> None:
         talk.hosts[member].supported_version = supported
         talk.restart(member)
         talk.wait(1000)
+
+
+def wait_out_trial(talk: Conversation) -> None:
+    """Write now and then, as idle members do. Otherwise the cluster's clock would stop."""
+    for _ in range(version.TRIAL_MS // IDLE_MS):
+        talk.submit(0, "key", "value")
+        talk.wait(IDLE_MS)
+    talk.wait(1000)
 
 
 def versions(talk: Conversation) -> set[int]:
@@ -43,10 +46,10 @@ def test_the_version_rises_to_the_lowest_after_the_last_member_has_run_for_a_whi
 ) -> None:
     talk = Conversation(protocol=protocol)
     update(talk, range(3), NEW + 1)
-    talk.wait(4000)
+    wait_out_trial(talk)
     update(talk, [3], NEW)
     assert versions(talk) == {OLD}
-    talk.wait(4000)
+    wait_out_trial(talk)
     assert versions(talk) == {NEW}
     assert (talk.replicas[0].record.epoch, talk.replicas[0].record.protocol) == (1, protocol)
 
@@ -54,10 +57,10 @@ def test_the_version_rises_to_the_lowest_after_the_last_member_has_run_for_a_whi
 def test_the_offer_of_a_member_that_was_rolled_back_expires() -> None:
     talk = Conversation()
     update(talk, range(3), NEW)
-    talk.wait(4000)
+    wait_out_trial(talk)
     update(talk, [2], OLD)
     update(talk, [3], NEW)
-    talk.wait(4000)
+    wait_out_trial(talk)
     assert versions(talk) == {OLD}
     assert not any(replica.status().halted for replica in talk.replicas)
 
@@ -66,7 +69,7 @@ def test_the_offer_of_a_member_that_was_rolled_back_expires() -> None:
 def test_a_learner_with_older_code_stops_and_says_why() -> None:
     talk = Conversation()
     update(talk, range(4), NEW)
-    talk.wait(4000)
+    wait_out_trial(talk)
     talk.order([0, 1, 2, talk.join()])
     talk.wait(1000)
     assert f"the cluster version is {NEW}" in (talk.replicas[4].status().halted or "")

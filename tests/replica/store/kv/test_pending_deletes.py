@@ -271,10 +271,11 @@ def test_large_keys_and_values_make_the_slices_shorter(key: bytes, value: bytes)
     assert log.settle() == 3
 
 
-def test_checkpoints_are_due_while_keys_are_finished(monkeypatch: pytest.MonkeyPatch) -> None:
-    limits = KeyLimits(pending_keys_max=0, slice_keys_max=100)
-    monkeypatch.setattr(checkpoint_store, "PENDING_KEYS_STEP", 200)
-    log = filled(limits.at_once_keys_max + 500, limits=limits)
+@pytest.mark.thorough
+def test_checkpoints_are_due_while_keys_are_finished() -> None:
+    slice_keys = checkpoint_store.PENDING_KEYS_STEP // 2
+    limits = KeyLimits(pending_keys_max=0, slice_keys_max=slice_keys)
+    log = filled(limits.at_once_keys_max + 5 * slice_keys, limits=limits)
     checkpoints = checkpoint_store.CheckpointStore(log.store)
     log.run(DeleteRangeRequest(*ALL))
     are_due = []
