@@ -107,11 +107,8 @@ def test_offline_edits_are_kept_in_a_file_that_one_client_uses_at_a_time(tmp_pat
         assert client.doc("notes").view() == {"title": "déjà\nvu"}
 
 
-def test_closing_warns_of_edits_that_are_only_in_memory(
-    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("dwcp.documents._sync.synchronizer.FLUSH_S", 0.01)
-
+@pytest.mark.thorough
+def test_closing_warns_of_edits_that_are_only_in_memory(caplog: pytest.LogCaptureFixture) -> None:
     async def write() -> None:
         async with dwcp.Client.connect(genesis_at(1), KEY) as client:
             for title in ("unsent", "still unsent"):

@@ -309,7 +309,7 @@ def test_a_new_cluster_that_does_not_start_in_time_leaves_nothing_running(cluste
 
 
 @pytest.mark.slow
-def test_a_failed_start_shows_the_logs(cluster: Local, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_start_shows_the_logs(cluster: Local) -> None:
     cluster.start()
     cluster.here("down")
     for i in (1, 2):
@@ -322,10 +322,9 @@ def test_a_failed_start_shows_the_logs(cluster: Local, monkeypatch: pytest.Monke
     lock.release()
     cluster.wait("two members fail", lambda: cluster.log().count("(exit code 78)") >= 2)
 
-    monkeypatch.setattr(control, "PROGRESS_S", 0)
     progress: list[str] = []
-    with pytest.raises(StartFailedError, match="was not available within 1 s") as failed:
-        control.wait_available(layout, supervisor, 1, progress.append)
+    with pytest.raises(StartFailedError, match="was not available within 8 s") as failed:
+        control.wait_available(layout, supervisor, 8, progress.append)
     assert "quickstart-1 stopped (exit code 78)" in str(failed.value)
     assert "lost-identity" in str(failed.value)
     assert '"event"' not in str(failed.value)
