@@ -7,6 +7,7 @@ import dataclasses
 import logging
 import os
 import re
+import shutil
 import subprocess
 import threading
 from collections.abc import Iterator
