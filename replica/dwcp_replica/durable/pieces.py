@@ -17,7 +17,6 @@ PieceKind = Literal[
     "key",
     "genesis",
     "log",
-    "whole-log",
     "records",
     "nodes",
     "more",
@@ -35,7 +34,6 @@ class Piece(msgspec.Struct, frozen=True, array_like=True):
     - `key`: the public key of a signing key
     - `genesis`: the genesis file
     - `log`: a record of the write-ahead log
-    - `whole-log`: nothing. The log has not lost its end
     - `records`, `nodes`: the value of `name` in this table of the state (state_files.py)
     - `more`: nothing. The volume has records that have not been sent yet
     - `marks`: the hashes of a state machine's results (node/results_file.py)

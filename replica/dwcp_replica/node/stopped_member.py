@@ -87,8 +87,8 @@ def pieces_on(volume: Path) -> Iterator[Piece]:
     segments = sorted(volume.glob("wal/*.seg"))
     if not segments:
         yield damage("the log is missing")
-    elif has_whole_log(volume / "wal", _content):
-        yield Piece("whole-log")
+    elif not has_whole_log(volume / "wal", _content):
+        yield damage("the log may have lost its end")
     readers: dict[Path, Callable[[Path], Iterator[Piece]]] = {
         volume / GENESIS_FILE: _genesis,
         **dict.fromkeys(segments, _segment),

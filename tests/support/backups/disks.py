@@ -33,8 +33,10 @@ from dwcp_replica.consensus.effects import (
 )
 from dwcp_replica.durable.lmdb_records import LmdbRecords
 from dwcp_replica.durable.pieces import Piece
+from dwcp_replica.durable.recovery import LogState, store_state
 from dwcp_replica.durable.rekey import KEY
 from dwcp_replica.durable.segment import BINDING_BYTES, SALT_BYTES, SegmentHeader, encode_record
+from dwcp_replica.durable.sync_mark import SyncMark
 from dwcp_replica.node.results_file import ResultsFile
 from dwcp_replica.store.backup.documents import DocumentImporter
 from dwcp_replica.store.machine import ResultMarks
@@ -73,8 +75,11 @@ class Disk:
                 segment.write(header.encode())
                 for ordinal, record in enumerate(self.log, 1):
                     segment.write(encode_record(header, ordinal, encode(record)))
-        for mark in self.marks.values():
-            ResultsFile(volume).keep(mark)
+            store_state(volume / "wal", LogState(segment=1))
+            with closing(SyncMark(volume / "wal")) as mark:
+                mark.write(len(self.log))
+        for result in self.marks.values():
+            ResultsFile(volume).keep(result)
         if self.state:
             (volume / "state/live").mkdir(parents=True)
             with closing(LmdbRecords(volume / "state/live")) as records:

@@ -69,7 +69,6 @@ class Volume:
     epochs: list[CertifiedRecord] = field(default_factory=list)
     marks: ResultMarks = ()
     has_log: bool = False
-    has_whole_log: bool = False
     sealed_epoch: int = -1
     damage: set[str] = field(default_factory=set)
     signer: Signer | None = None
@@ -156,8 +155,6 @@ class Contents:
                 self.states.add_unread(volume.number, partial(self._records_on, volume))
             case "log":
                 self._add_log_record(volume, piece.data)
-            case "whole-log":
-                volume.has_whole_log = True
             case "key":
                 volume.keys.append(piece.data)
             case "genesis":
@@ -309,7 +306,7 @@ class Contents:
         keys = {
             volume.signer.public_key
             for volume in self.volumes
-            if volume.signer and volume.has_whole_log and not volume.damage
+            if volume.signer and volume.has_log and not volume.damage
         }
         count = sum(member.identity in keys for member in record.members)
         is_sealed = any(volume.sealed_epoch >= record.epoch for volume in self.volumes)
