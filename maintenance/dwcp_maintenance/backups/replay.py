@@ -106,10 +106,13 @@ class Verified:
         if any(loss.reason in _LOST_ENTRIES for loss in self.losses):
             verdict = "some data is lost"
         elif self.is_complete and all(loss.reason != "history-went-back" for loss in self.losses):
-            verdict = "they have every acknowledged write to a key"
+            verdict = (
+                "no acknowledged write to a key is lost, unless a volume was rolled back or "
+                "tampered with"
+            )
         else:
-            verdict = "nobody can know whether there were later writes"
-        log = f"entries up to {self.origin.index} are recovered, and {verdict}"
+            verdict = "nobody can know whether the newest writes are lost"
+        log = f"{verdict}; entries up to {self.origin.index} are recovered"
         logins = self.logins if self.files else ""
         return "; ".join(filter(None, (log, self.warning, logins)))
 

@@ -103,7 +103,7 @@ def read_only_platform(layout: Layout) -> LocalPlatform:
     Raises LocalError, ManifestError.
     """
     processes = MemberProcesses(layout, lambda _: None)
-    processes.adopt(member.name for member in open_layout(layout.root).file.members)
+    processes.adopt(open_layout(layout.root).file.members)
     return LocalPlatform(layout, processes, lambda _: None)
 
 

@@ -50,6 +50,7 @@ class Run:
     """The state of one member's process. Times are in seconds of time.monotonic()."""
 
     process: MemberProcess | None = None
+    url: str = ""
     attempts: int = 0
     """How often the member has failed in a row. A requested stop does not count."""
     last_exit: int | None = None
@@ -69,10 +70,11 @@ class MemberProcesses:
         self._emit = emit
         self._runs: dict[str, Run] = {}
 
-    def adopt(self, names: Iterable[str]) -> None:
+    def adopt(self, members: Iterable[MemberPorts]) -> None:
         """Take over members that are still running from an earlier `dwcp up`."""
-        for name, process in find_members(self._layout, names).items():
-            self._runs[name] = Run(MemberProcess(process, None))
+        urls = {member.name: member.client_url for member in members}
+        for name, process in find_members(self._layout, urls).items():
+            self._runs[name] = Run(MemberProcess(process, None), urls[name])
             self._emit(f"{name} runs already (pid {process.pid})")
 
     def pids(self) -> dict[str, int]:
@@ -110,24 +112,23 @@ class MemberProcesses:
                     self._emit(f"{name} said: {readable(line)[:400]}")
         return run
 
-    async def kill_hung_members(self, members: Callable[[], Iterable[MemberPorts]]) -> None:
+    async def kill_hung_members(self) -> None:
         """Probe the running members until cancelled, and kill those that stay silent."""
         async with open_session() as http:
             while True:
-                probes = [self._probe(http, member) for member in members()]
+                probes = [self._probe(http, name, run) for name, run in self._runs.items()]
                 await asyncio.gather(asyncio.sleep(LIVENESS_PERIOD_S), *probes)
 
-    async def _probe(self, http: aiohttp.ClientSession, member: MemberPorts) -> None:
-        run = self._runs.get(member.name)
-        if run is None or run.process is None:
+    async def _probe(self, http: aiohttp.ClientSession, name: str, run: Run) -> None:
+        if run.process is None:
             return
         # Count probes instead of time, so that a computer that has slept restarts nobody.
-        if not await _is_silent(http, inside_url(member.client_url)):
+        if not await _is_silent(http, inside_url(run.url)):
             run.unanswered_probes = 0
             return
         run.unanswered_probes += 1
         if run.unanswered_probes == LIVENESS_FAILURES_MAX:
-            self._emit(f"Warning: {member.name} hangs: {_HUNG.text}")
+            self._emit(f"Warning: {name} hangs: {_HUNG.text}")
             kill(run.process.process)
 
     def note_ready(self, name: str, *, ready: bool) -> None:
@@ -162,6 +163,7 @@ class MemberProcesses:
             return
         log = self._layout.log(member.name)
         run.process = MemberProcess.start(command, log, revision=revision, variables=variables)
+        run.url = member.client_url
         self._emit(f"{member.name} started (pid {run.process.pid})")
 
     def stop(self, name: str) -> bool:

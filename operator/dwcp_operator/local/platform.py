@@ -74,6 +74,7 @@ from dwcp_protocol.cluster.verified_history import HISTORY_FILE
 from dwcp_protocol.messages.decoders import canonical_decoder_of
 from dwcp_protocol.messages.epoch_chain import read_records
 from dwcp_protocol.messages.records import Origin, decode_genesis, is_complete
+from dwcp_replica.durable.datadir import BEFORE_RECOVERY
 from dwcp_runtime.files.atomic import (
     PUBLIC,
     make_directory,
@@ -254,11 +255,6 @@ class LocalPlatform:
         self._members = members
         self._joining = joining
 
-    @property
-    def own_members(self) -> Sequence[MemberPorts]:
-        """The replicas that this supervisor runs."""
-        return self._file.members
-
     def _ports(self, name: str) -> MemberPorts | None:
         replicas = (*self._file.members, *self._file.stopped)
         return next((replica for replica in replicas if replica.name == name), None)
@@ -432,7 +428,7 @@ class LocalPlatform:
         marks.sort(key=lambda mark: mark.stat().st_mtime_ns)
         for mark in marks[:-FORMER_KEPT]:
             old = mark.parent
-            if self._ports(old.name) is None:
+            if self._ports(old.name) is None and not (old / BEFORE_RECOVERY).exists():
                 await asyncio.to_thread(remove_tree_gradually, old)
                 for log in self._layout.log(old.name).parent.glob(f"{old.name}.log*"):
                     log.unlink()

@@ -91,11 +91,9 @@ class Supervisor:
     async def _supervise(self) -> None:
         file = open_layout(self._layout.root).file
         replace_file(self._layout.supervisor_file, msgspec.json.encode(self._ours))
-        probing = asyncio.create_task(
-            self._processes.kill_hung_members(lambda: self._platform.own_members)
-        )
+        probing = asyncio.create_task(self._processes.kill_hung_members())
         try:
-            self._processes.adopt(member.name for member in file.members)
+            self._processes.adopt(file.members)
             while not self._stop.is_set():
                 try:
                     async with open_session() as http:
@@ -107,7 +105,8 @@ class Supervisor:
             await self._stop_members()
         finally:
             probing.cancel()
-            await asyncio.wait([probing])
+            with suppress(asyncio.CancelledError):
+                await probing
             await self._metrics_server.close()
             self._layout.supervisor_file.unlink(missing_ok=True)
 

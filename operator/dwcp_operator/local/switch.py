@@ -109,6 +109,12 @@ def check_movable(layout: Layout, dropped_keys: Iterable[Path] = ()) -> None:
     former = former_folder(layout)
     if former.exists():
         raise RefusedChangeError(f"{former} is needed for the old volumes: move it away")
+    for volume in layout.members.glob("*"):
+        if volume.is_symlink() and not volume.exists():
+            raise RefusedChangeError(
+                f"{volume} is a link to {volume.readlink()}, which is gone. Create that folder on "
+                "a new disk, or remove the link to put the new member next to the cluster's files"
+            )
     moved = [*_retired(layout, dropped_keys), layout.manifest, layout.cluster_file]
     folders = {layout.recovery, layout.former, *(path.parent for path in moved)}
     for path in (*folders - {layout.root, layout.members}, *moved):
@@ -129,13 +135,18 @@ def _is_mounted(path: Path) -> bool:
     return path.is_mount() or path.resolve() in mounts
 
 
+def _volumes(layout: Layout) -> list[Path]:
+    entries = sorted(layout.members.glob("*"))
+    return [entry for entry in entries if entry.is_dir() and entry.name != "lost+found"]
+
+
 def _on_own_disks(layout: Layout) -> list[Path]:
     """The volumes that must stay where they are. The new members then use the same disks."""
 
     def is_elsewhere(path: Path) -> bool:
         return path.is_symlink() or _is_mounted(path)
 
-    volumes = filter(Path.is_dir, sorted(layout.members.glob("*")))
+    volumes = _volumes(layout)
     return [volume for volume in volumes if is_elsewhere(volume) or is_elsewhere(layout.members)]
 
 
@@ -183,7 +194,7 @@ def _retired(layout: Layout, dropped_keys: Iterable[Path]) -> list[Path]:
     if layout.next_admin_key.exists():
         keys += [layout.admin_key, layout.next_admin_key]
     return [
-        *sorted({*layout.members.glob("*")} - {*_on_own_disks(layout)}),
+        *sorted({*_volumes(layout)} - {*_on_own_disks(layout)}),
         layout.genesis,
         layout.record,
         layout.epochs,
@@ -240,7 +251,7 @@ def finish(layout: Layout) -> None:
     old = layout.recovery / _OLD
     if old.exists():
         for name in plan.retire:
-            if os.path.lexists(layout.root / name):
+            if (layout.root / name).exists():
                 _move(layout.root / name, old / name)
         for volume in map(layout.volume, plan.own_disks):
             kept = volume / BEFORE_RECOVERY / Path(plan.former).name

@@ -26,6 +26,7 @@ from typing import Final, NoReturn, Protocol, Self
 import lmdb
 import msgspec
 
+from dwcp_protocol.cluster.state import StateRange
 from dwcp_replica.consensus.state_ranges import RangeTable
 from dwcp_replica.durable.faults import DiskFailure, DiskFull
 from dwcp_replica.durable.lmdb_file import DAMAGE, LmdbFile, LmdbView
@@ -138,6 +139,8 @@ class LmdbRecords:
         """The size of the changes in memory when the last commit failed."""
         self.read_count = 0
         """How many records have been read from the file."""
+        self.incomplete_ranges: list[StateRange] = []
+        """The ranges that have lost records. The next state transfer fetches them."""
         self._file = LmdbFile(directory, map_bytes, has_checksums=has_checksums)
         self._file.on_damage = self.note_damage
         self._held = Overlay()
@@ -263,6 +266,7 @@ class LmdbRecords:
                         yield changed_key, values[changed_key] or b""
                         changed_key = next(held, None)
                     if value is None and has_values:
+                        self.read_count += 1
                         yield key, table.value_of(self._file.read, key)
                     else:
                         yield key, value or b""
@@ -355,6 +359,10 @@ class LmdbRecords:
         if not self.commit():
             self._target = before
             raise DiskFull("no room to start or end a state transfer: it will be tried again")
+        # The transfer finds the lost records by their absence from the digest. This change stays in
+        # memory for now. The file keeps the true digest, in case the repair is interrupted.
+        while self.incomplete_ranges:
+            self.ranges().repair(self.incomplete_ranges.pop())
 
     def seal(self, index: int) -> bytes:
         """Make a checkpoint at this index, and return its digest."""

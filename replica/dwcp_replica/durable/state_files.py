@@ -145,7 +145,7 @@ class StateDirectory:
         self.was_damaged = False
         """True if the file was repaired or discarded when it was opened."""
         self.intact_part: LmdbView | None = None
-        """After a repair: the state with its true digest, but without the lost records."""
+        """During a repair: the state with its true digest, but without the lost records."""
         self.is_copying = False
         """True from `begin_copy` until `end_copy`. Set it to False to cancel the copy."""
         self._is_synced = False
@@ -175,18 +175,21 @@ class StateDirectory:
         """Open the state as of its last sync, and repair it if it is damaged.
 
         `has_checksums` chooses the format of a new file. Raises DiskFailure, and DiskFull if there
-        is no room for an empty state.
+        is no room for an empty state or for a repair.
         """
         marker = path / _DAMAGED
         directory = cls._open(path, map_bytes, has_checksums=has_checksums)
-        was_damaged = marker.exists() or directory._finds_damage(check_s)
-        if was_damaged:
-            directory._mark_damaged()
-            directory._drop_damage(on_progress)
+        is_marked = marker.exists()
+        has_records = directory.records.digest() != EMPTY.digest
+        needs_repair = (is_marked and has_records) or directory._finds_damage(check_s)
+        if needs_repair:
+            with closing(directory):
+                directory._drop_damage(on_progress)
             directory = cls._open(path, map_bytes, has_checksums=has_checksums)
-            directory._miss_lost_records(on_progress)
-            marker.unlink(missing_ok=True)
-        directory.was_damaged = was_damaged
+        marker.unlink(missing_ok=True)
+        directory.was_damaged = is_marked or needs_repair
+        if directory.records.target is not None:
+            directory._find_lost_records(on_progress)
         return directory
 
     @classmethod
@@ -223,8 +226,11 @@ class StateDirectory:
         return bool(self._scrubber.damaged)
 
     def _drop_damage(self, on_progress: OnProgress) -> None:
-        """Replace the file with one that has only the intact records, and close the directory."""
-        total_bytes = self.records.used_bytes
+        """Replace the file with one that has only the intact records. Raises DiskFull."""
+        self._mark_damaged()
+        total_bytes = self.records.live_bytes
+        if shutil.disk_usage(self.path).free < total_bytes:
+            raise DiskFull(f"repairing the state in {self.path} needs {total_bytes} free bytes")
 
         def note_progress(copied_bytes: int) -> None:
             on_progress(Progress("repairing the state", copied_bytes, total_bytes))
@@ -232,34 +238,20 @@ class StateDirectory:
         def write(directory: Path) -> None:
             has_checksums = self.records.has_checksums
             self.records.rewrite_to(directory, note_progress, has_checksums=has_checksums)
+            # Pretend that a state transfer was interrupted, by storing a dummy target checkpoint.
+            with closing(LmdbRecords(directory)) as copy:
+                copy.set_target((0, bytes(_HASH_BYTES)))
 
         self.begin_copy()
-        try:
-            self._copy(write)
-        except DiskFull as error:
-            self.records.close()
-            _discard(self.path, f"it is damaged, and cannot be repaired: {error}")
-        else:
-            self.end_copy()
-            self.close()
+        self._copy(write)
+        self.end_copy()
 
-    def _miss_lost_records(self, on_progress: OnProgress) -> None:
-        """Take the lost records out of the digest, so that a state transfer fetches them."""
-        records = self.records
-        if records.digest() == EMPTY.digest:
-            return  # the log may be enough to build the state again
+    def _find_lost_records(self, on_progress: OnProgress) -> None:
+        """Prepare a state transfer, which may have to repair the state."""
         self._scrubber.check_all(on_progress)
-        self.intact_part = records.view()
-        for range_ in self._scrubber.damaged:
-            records.ranges().repair(range_)
-        self._scrubber.damaged.clear()
-        try:
-            # Pretend that a state transfer was interrupted, by storing a dummy target checkpoint.
-            records.set_target((0, bytes(_HASH_BYTES)))
-            self.sync()
-        except DiskFull:
-            records.close()
-            raise
+        self.records.incomplete_ranges = self._scrubber.damaged
+        self._scrubber.damaged = []
+        self.intact_part = self.records.view()
 
     def check(self, seconds: float) -> None:
         """Continue the daily check for damage, for about `seconds`. Raises DiskFailure."""
@@ -434,20 +426,14 @@ class StateDirectory:
             self.remove_copy()
 
 
-def _discard(path: Path, reason: str) -> None:
-    """Make the next `_open_live` begin with an empty state."""
-    _log.error("state-discarded", extra={"detail": f"{path / _LIVE / DATA}: {reason}"})
-    with disk_errors(f"discard the state in {path}"):
-        (path / _HEADER).unlink()
-        sync_directory(path)
-
-
 def _open_live(path: Path, map_bytes: int, *, has_checksums: bool) -> LmdbRecords:
     if (path / _HEADER).exists():
         with suppress(FileNotFoundError, *DAMAGE):
             if restore_header(path):
                 return LmdbRecords(path / _LIVE, map_bytes, has_checksums=has_checksums)
-        _discard(path, "it cannot be read")
+        _log.error("state-discarded", extra={"detail": f"{path / _LIVE / DATA} cannot be read"})
+        (path / _HEADER).unlink()
+        sync_directory(path)
         with suppress(OSError):
             (path / _DAMAGED).touch()
     shutil.rmtree(path / _LIVE, ignore_errors=True)

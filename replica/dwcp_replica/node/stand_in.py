@@ -22,7 +22,7 @@ from typing import Final
 from aiohttp import web
 
 from dwcp_runtime.server.http_server import runner_of
-from dwcp_runtime.server.listener import STRANGERS
+from dwcp_runtime.server.listener import Listener
 
 IDLE_POLL_S: Final = 1.0
 BUSY_POLL_S: Final = 0.05
@@ -70,12 +70,13 @@ async def _serve(
     app.router.add_route("*", "/{path:.*}", answer)
     runner = runner_of(app, BUSY_POLL_S)
     await runner.setup()
+    assert runner.server is not None, "it is set up"
+    listener = Listener(runner.server, context, lambda _limit: None)  # it limits strangers
     try:
-        for listening in sockets:
-            await web.SockSite(
-                runner, listening.dup(), ssl_context=context, backlog=STRANGERS.connections
-            ).start()
+        listener.start_on([listening.dup() for listening in sockets])
         while long_work() is not None:  # noqa: ASYNC110 - a signal handler cannot set an event
             await asyncio.sleep(BUSY_POLL_S)
     finally:
+        listener.stop()
         await runner.cleanup()
+        listener.abort()

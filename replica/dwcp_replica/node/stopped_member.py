@@ -125,7 +125,7 @@ def _regular(path: Path, size_bytes_max: int = _FILE_BYTES_MAX) -> Path:
     if path.is_symlink() or not path.is_file():
         raise OSError(errno.EINVAL, "it is not a regular file")
     if path.stat().st_size > size_bytes_max:
-        raise OSError(errno.EFBIG, "it is too large")
+        raise OSError(errno.EINVAL, "it is too large")
     return path
 
 

@@ -83,6 +83,8 @@ class Watchdog:
             while True:
                 self._rings = 0
                 self._loop_ran_s = time.monotonic()
+                if (store := self._current_store()) is not None and not store.in_entry:
+                    self._first_read_count = store.storage.read_count
                 signal.setitimer(signal.ITIMER_REAL, 2 * POSTPONE_EVERY_S, 1.0)
                 await asyncio.sleep(POSTPONE_EVERY_S)
         finally:
@@ -94,7 +96,7 @@ class Watchdog:
             return
         index = store.applied_index
         read_count = store.storage.read_count
-        if store.in_entry or read_count > self._last_read_count:
+        if store.in_entry or self._has_advanced(read_count):
             self._work = f"busy with entry {index}" if store.in_entry else "busy reading its state"
             self._work_seen_s = time.monotonic()
         if not store.in_entry:

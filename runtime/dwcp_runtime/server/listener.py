@@ -742,15 +742,18 @@ class Listener:
         bound = await self._loop.create_server(
             asyncio.Protocol, host, port, reuse_port=shared, start_serving=False
         )
-        self.sockets = [
-            socket.socket(fileno=os.dup(original.fileno())) for original in bound.sockets
-        ]
+        sockets = [socket.socket(fileno=os.dup(original.fileno())) for original in bound.sockets]
         bound.close()
+        self.start_on(sockets)
+        return int(sockets[0].getsockname()[1])
+
+    def start_on(self, sockets: list[socket.socket]) -> None:
+        """Listen on bound sockets. `stop` closes them."""
+        self.sockets = sockets
         for listening in self.sockets:
             listening.setblocking(False)  # noqa: FBT003 the library's signature
             listening.listen(STRANGERS.connections)
             self._watch(listening)
-        return int(self.sockets[0].getsockname()[1])
 
     def _watch(self, listening: socket.socket) -> None:
         if listening in self.sockets:

@@ -9,14 +9,14 @@ import psutil
 import pytest
 
 from dwcp import SyncClient
-from support.cli.local import local_cluster
+from support.cli.local import QUICKSTART, local_cluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 
 
 def test_writes_resume_within_two_minutes_after_a_quorum_has_frozen(tmp_path: Path) -> None:
     with local_cluster(tmp_path / "data") as local:
-        local.start()
+        local.start(QUICKSTART)
         before = local.pids()
         *frozen, running = before
         with SyncClient.from_directory(local.root) as client:

@@ -76,7 +76,7 @@ async def test_two_volumes_have_every_acknowledged_write(tmp_path: Path, seed: i
                 shutil.rmtree(volume)
             done = await asyncio.to_thread(local.dwcp, "recover", "--yes")
             assert done.returncode == 0, done.stderr
-            assert "they have every acknowledged write" in done.stderr
+            assert "no acknowledged write" in done.stderr
             async with Client.from_directory(local.root) as client:
                 kept = {found.key: found.mod_revision async for found in client.scan(prefix="")}
             assert acknowledged.items() <= kept.items()

@@ -193,7 +193,7 @@ def test_a_recovered_cluster_that_breaks_is_not_just_restarted(
     stopped.wait("an entry", lambda: history.exists() and json.loads(history.read_text())["index"])
     stopped.here("down")
     asyncio.run(read_only_platform(layout).serve_backup())  # as for a member that stays silent
-    assert "have every acknowledged write" in stopped.refused("recover")
+    assert "no acknowledged write" in stopped.refused("recover")
 
     shutil.rmtree(layout.members)
     backup = (f"--backup={original / 'backups'}", f"--key-file={original / 'key'}")
@@ -205,7 +205,7 @@ def test_a_backup_may_be_from_the_history_that_went_back(stopped: Local, origina
     alarm = VerifiedHistory(epoch=0, record_hash="", index=1, went_back=True)
     (stopped.root / HISTORY_FILE).write_bytes(msgspec.json.encode(alarm))
     backup = (f"--backup={original / 'backups'}", f"--key-file={original / 'key'}")
-    assert "after the history went back" in stopped.refused("recover", *backup)
+    assert "writes before entry 1 may be lost" in stopped.refused("recover", *backup)
 
 
 def test_a_recovery_takes_the_newest_backup_in_a_bucket(
@@ -260,7 +260,7 @@ def test_the_supervisor_learns_the_cluster_version_of_the_data(stopped: Local) -
 def test_a_refusal_changes_nothing(stopped: Local, monkeypatch: pytest.MonkeyPatch) -> None:
     before = contents(stopped.root)
     question = stopped.refused("recover")
-    assert "have every acknowledged write" in question
+    assert "no acknowledged write" in question
     assert "drops the history of all keys" in question
     with switch.claim(Layout(stopped.root)) as draft:
         assert "another recovery" in stopped.refused("recover", "--yes")
@@ -363,6 +363,7 @@ def test_a_member_keeps_its_own_disk(stopped: Local, tmp_path: Path, linked: str
     link = stopped.root / linked
     link.symlink_to(link.rename(tmp_path / "disk"))
     volume = Layout(stopped.root).volume("single-0")
+    (volume.parent / "README").touch()
     for count in (1, 2):
         before = (volume / "identity.key").read_bytes()
         stopped.ok("recover", "--yes")

@@ -67,5 +67,5 @@ def test_backups_and_a_recovery_need_no_fields_of_their_own(cluster: Cluster, us
     printed = user.run(
         "recover source --without source-0 --without source-1 --yes", timeout_s=WAIT_S
     )
-    assert "they have every acknowledged write" in printed
+    assert "no acknowledged write" in printed
     assert user.run("get source state").split() == ["state", "saved"]

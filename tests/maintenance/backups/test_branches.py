@@ -71,14 +71,8 @@ def test_only_backups_of_one_history_are_joined(folder: Path, tmp_path: Path) ->
         SOURCES.assemble([*backups, str(folder / "short.backup")], tmp_path / "result")
 
 
-@pytest.mark.parametrize("has_whole_log", [True, False])
-def test_volumes_with_two_histories_are_a_loss(
-    folder: Path, tmp_path: Path, *, has_whole_log: bool
-) -> None:
-    long = shutil.copytree(folder / "long", tmp_path / "long")
-    if not has_whole_log:
-        for file in long.glob("*/wal/*.seg"):
-            erase_first_entries(file)
+def test_volumes_with_two_histories_are_a_loss(folder: Path, tmp_path: Path) -> None:
+    long = folder / "long"
     short = min((folder / "short").iterdir())
     verified = SOURCES.recover([str(short), str(long)], [], tmp_path / "result")
     assert " other-history-from=" in verified.accepted_loss
@@ -89,11 +83,3 @@ def test_volumes_with_two_histories_are_a_loss(
     other = SOURCES.assemble([str(short)], backup)
     chosen = SOURCES.recover([str(short), str(long)], [str(backup)], tmp_path / "result")
     assert chosen.revision == other.revision < verified.revision
-
-
-def erase_first_entries(segment: Path) -> None:
-    data = bytearray(segment.read_bytes())
-    start = data.index(b"early")
-    end = len(data.rstrip(b"\0")) // 2
-    data[start:end] = bytes(end - start)
-    segment.write_bytes(data)

@@ -43,7 +43,7 @@ def test_a_backup_that_has_everything_loses_nothing(
     origin, text = prepare(tmp_path, Cluster("ab"), *disks, accepts_loss=accepts_loss)
     assert origin.loss == "writes-after=4"
     assert origin.revision == FIRST_REVISION
-    assert text.startswith("entries up to 4 are recovered, and nobody can know whether")
+    assert text.startswith("nobody can know whether the newest writes are lost; entries up to 4")
 
 
 @pytest.mark.parametrize(

@@ -309,6 +309,11 @@ def test_a_switch_that_cannot_finish_is_refused(layout: Layout, tmp_path: Path) 
     with switch.claim(layout), pytest.raises(RefusedChangeError, match="another recovery"):
         recover(layout)
 
+    layout.volume("lost").symlink_to(tmp_path / "gone")
+    with pytest.raises(RefusedChangeError, match="which is gone"):
+        recover(layout)
+    layout.volume("lost").unlink()
+
     layout.former.symlink_to(tmp_path)
     with pytest.raises(RefusedChangeError, match="former is a link"):
         recover(layout)

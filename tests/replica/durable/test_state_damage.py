@@ -15,7 +15,7 @@ import pytest
 from dwcp_protocol.cluster.state import WantedRange
 from dwcp_replica.consensus.state_ranges import listing_of, record_hash
 from dwcp_replica.consensus.transfer.state_source import range_records
-from dwcp_replica.durable.faults import DiskFailure
+from dwcp_replica.durable.faults import DiskFailure, DiskFull
 from dwcp_replica.durable.lmdb_records import LmdbRecords
 from dwcp_replica.durable.state_files import StateDirectory
 from dwcp_replica.store.digest import encode_range
@@ -141,6 +141,7 @@ def test_the_next_start_lacks_only_the_damaged_record(
         assert reports
         assert records.has_checksums == has_checksums
         assert records.target is not None
+        records.set_target((1, digest))
         assert records.digest() != digest, "a transfer finds the difference"
         lost = lost_records(reopened)
         assert len(lost) == 1
@@ -169,7 +170,11 @@ def test_members_that_are_damaged_in_one_range_can_repair_each_other(tmp_path: P
     for number in (700, 701):
         directory = filled(tmp_path / str(number))
         change(directory, b"value %06d" % number, b"VALUE %06d" % number)
-        members.append(StateDirectory.open(killed(directory), check_s=60))
+        digest = directory.records.digest()
+        for check_s in (60, 0):  # the first repair is interrupted
+            directory = StateDirectory.open(killed(directory), check_s=check_s)
+            directory.records.set_target((1, digest))
+        members.append(directory)
     for receiver, source in (members, members[::-1]):
         assert source.intact_part is not None
         ranges = source.intact_part.table().ranges
@@ -195,15 +200,15 @@ def files_limited_to(size_bytes: int) -> Iterator[None]:
         signal.signal(signal.SIGXFSZ, handler)
 
 
-def test_without_room_for_a_repair_the_whole_state_is_fetched(tmp_path: Path) -> None:
+def test_a_repair_waits_for_room(tmp_path: Path) -> None:
     directory = filled(tmp_path)
     change(directory, b"value 000700", b"value 000900")
     killed(directory)
-    with files_limited_to(200_000):
-        reopened = StateDirectory.open(tmp_path, check_s=60)
-    with closing(reopened):
+    with files_limited_to(200_000), pytest.raises(DiskFull):
+        StateDirectory.open(tmp_path, check_s=60)
+    with closing(StateDirectory.open(tmp_path, check_s=0)) as reopened:
         assert reopened.was_damaged
-        assert lost_records(reopened) == RECORDS
+        assert len(lost_records(reopened)) == 1
 
 
 @pytest.mark.parametrize(

@@ -17,6 +17,8 @@ from dwcp_replica.store.store import Store
 from support.store.driver import GENESIS, NOW_MS, envelope, open_envelope, results_of
 from support.store.failing import Log
 
+KEYS_PER_PAGE = 16
+
 
 def test_slow_entries_in_a_row_are_not_stuck(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
@@ -57,26 +59,31 @@ def ring(watchdog: Watchdog) -> None:
 
 
 class ColdRecords(LmdbRecords):
-    """Listing a key takes so long that the alarm rings."""
+    """Listing a page of keys takes so long that the alarm rings."""
 
     watchdog: Watchdog
 
     def keys(self, low: bytes, high: bytes) -> Iterator[bytes]:
-        for key in super().keys(low, high):
-            ring(self.watchdog)
+        for number, key in enumerate(super().keys(low, high)):
+            if number % KEYS_PER_PAGE == 0:
+                ring(self.watchdog)
             yield key
 
 
 def test_a_delete_from_a_slow_disk_is_not_stuck(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    puts = [PutRequest(b"k%d" % number) for number in range(3 * STUCK_S)]
+    puts = [PutRequest(b"k%d" % number) for number in range(3 * STUCK_S * KEYS_PER_PAGE)]
     with closing(ColdRecords(tmp_path)) as records:
         store = Store(GENESIS, records=records)
         records.watchdog = Watchdog(tmp_path / "missing", lambda: store)
-        store.apply(1, Batch(NOW_MS, (open_envelope(1), envelope(1, 1, *puts))))
+        pages = [
+            puts[start : start + KEYS_PER_PAGE] for start in range(0, len(puts), KEYS_PER_PAGE)
+        ]
+        writes = [envelope(1, number + 1, *page, acked=number) for number, page in enumerate(pages)]
+        store.apply(1, Batch(NOW_MS, (open_envelope(1), *writes)))
         records.commit()
-        delete = envelope(1, 2, DeleteRangeRequest(b"k", b"l"))
+        delete = envelope(1, len(writes) + 1, DeleteRangeRequest(b"k", b"l"), acked=len(writes))
         (outcome,) = store.apply(2, Batch(NOW_MS, (delete,)))
     (result,) = results_of(outcome)
     assert isinstance(result, DeleteRangeResponse)

@@ -197,9 +197,10 @@ def test_a_single_volume_survives_damage_to_the_files_that_hold_no_data(stopped:
     assert stopped.recover(volume).origin == before.origin
 
 
-def test_the_loss_says_whether_writes_are_lost(stopped: Stopped) -> None:
+def test_the_loss_says_whether_writes_are_lost(original: Stopped, tmp_path: Path) -> None:
+    stopped = Stopped(shutil.copytree(original.folder, tmp_path / "members"), original.genesis)
     first, second, *_ = stopped.volumes
-    assert "they have every acknowledged write" in stopped.recover(first, second).loss
+    assert "no acknowledged write" in stopped.recover(first, second).loss
     assert "nobody can know" in stopped.recover(first).loss
     # Both logs may have lost the same last records.
     os.truncate(second / LOG, (second / LOG).read_bytes().index(value(PUTS - 1)))
@@ -228,7 +229,7 @@ def test_an_endless_view_is_named_and_not_run(
             "SELECT 'a' name, NULL image, 1 incarnation, 0 crc FROM numbers WHERE n < 0"
         )
     assert stopped.recover().origin == intact
-    assert f"{hostile.name} is damaged: its documents" in capsys.readouterr().out
+    assert re.search(f"{hostile.name} is damaged: .*its documents", capsys.readouterr().out)
 
 
 def test_pages_that_crash_their_reader_do_not_stop_the_recovery(
