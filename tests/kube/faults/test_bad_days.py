@@ -64,8 +64,6 @@ def test_backups_and_a_recovery_need_no_fields_of_their_own(cluster: Cluster, us
     take(sandbox, cluster.namespace, "nightly")
     assert last_of(sandbox, cluster.namespace, "nightly")["file"]
     user.run("hibernate on source", timeout_s=WAIT_S)
-    printed = user.run(
-        "recover source --without source-0 --without source-1 --yes", timeout_s=WAIT_S
-    )
-    assert "no acknowledged write" in printed
+    user.run("recover source --without source-0 --without source-1 --yes", timeout_s=WAIT_S)
+    assert "no acknowledged write" in str(cluster.history())
     assert user.run("get source state").split() == ["state", "saved"]

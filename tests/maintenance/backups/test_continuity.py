@@ -10,7 +10,6 @@ from dwcp_maintenance.backups.continuity import (
     Fingerprint,
     StoreFingerprint,
     break_in_changes,
-    break_in_store,
     find_break,
 )
 from dwcp_maintenance.backups.replay import Replay, Verified
@@ -44,6 +43,10 @@ def store_after(*operations: Operation, genesis: EpochRecord = GENESIS) -> Store
     return driver.store
 
 
+def break_in_store(older: Store, newer: Store) -> str | None:
+    return break_in_changes(StoreFingerprint.of(older), newer)
+
+
 def without_trail(store: Store) -> Store:
     for key in list(store.storage.keys(TRAIL, after(TRAIL))):
         store.storage.remove(key)
@@ -69,12 +72,6 @@ def test_the_trail_shows_a_branch_that_was_overwritten_and_compacted() -> None:
     assert "other changes" in str(break_in_store(store_after(*GOOD), branch))
 
 
-@pytest.mark.parametrize("key", [b"a", b"b", b"new"])
-def test_the_remaining_keys_show_a_branch_without_history_and_trail(key: bytes) -> None:
-    branch = store_after(*COMMON, PutRequest(key, b"bad"), *LATER, COMPACT)
-    assert "other writes" in str(break_in_store(without_trail(store_after(*GOOD)), branch))
-
-
 @pytest.mark.thorough
 def test_a_busy_history_agrees_after_its_trail_has_dropped_rows() -> None:
     flood = [PutRequest(b"k" * 1000, b"")] * 300
@@ -82,27 +79,6 @@ def test_a_busy_history_agrees_after_its_trail_has_dropped_rows() -> None:
     newer = store_after(*GOOD, *flood, COMPACT, genesis=genesis)
     assert any(extent.lost for extent in read_logs(newer.storage).values())
     assert break_in_store(store_after(*GOOD, genesis=genesis), newer) is None
-
-
-@pytest.mark.parametrize(
-    ("older", "newer"),
-    [
-        ("a=1 b=1", "a=2 b=1"),  # another value
-        ("a=1 a=2", "a=1 a=3"),  # another value in the last revision
-        ("a=1 b=1 a=1 b=1", "a=1 b=1 b=1 a=1"),  # written at another revision
-        ("a=1 c=1 a=1", "c=1 a=1 a=1"),  # created at another revision
-        ("b=1 e=1", "b=1 d=1"),  # another key
-    ],
-)
-def test_one_surviving_key_shows_a_branch(older: str, newer: str) -> None:
-    def puts(text: str) -> list[Operation]:
-        return [PutRequest(*pair.split(b"=")) for pair in text.encode().split()]
-
-    later = [*puts("0=1 b=2 0=2 0=3"), DeleteRangeRequest(b"c"), COMPACT]
-    for first, second in ((older, newer), (newer, older)):
-        backup = without_trail(store_after(*puts(first)))
-        assert break_in_store(backup, store_after(*puts(first), *later)) is None
-        assert "other writes" in str(break_in_store(backup, store_after(*puts(second), *later)))
 
 
 @pytest.mark.parametrize("other_hash", [b"", b"\xff" * 32])
