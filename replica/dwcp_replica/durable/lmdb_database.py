@@ -268,7 +268,7 @@ def _is_large(entry: bytes) -> bool:
 
 
 def _small_value(entry: bytes) -> bytes | None:
-    return None if _is_large(entry) else entry[:-_TRAILER_BYTES]
+    return entry[:-_TRAILER_BYTES] if entry[-_TRAILER_BYTES] == _SMALL[0] else None
 
 
 def _pages(stat: Any) -> int:

@@ -111,7 +111,8 @@ class LmdbTable:
         else:
             end = level + (high if len(high) <= size else high[:size] + b"\1")
         for keys, values in runs(self._levels if prefix else self._main, start, end):
-            if not prefix and max(map(len, keys)) <= SHORT_BYTES_MAX:
+            # A marker has no value, and `all` is much faster than measuring the keys.
+            if not prefix and (all(values) or max(map(len, keys)) <= SHORT_BYTES_MAX):
                 yield keys, values
                 continue
             for stored, value in zip(keys, values, strict=True):
