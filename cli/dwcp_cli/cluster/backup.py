@@ -603,15 +603,9 @@ def serve(
     If the only SOURCE is a member's volume, the command serves the volume's pieces, unchecked. If
     the sources are the https URLs of such readers, it makes the backup from their pieces.
     """
+    from dwcp_maintenance.backups import server
     from dwcp_maintenance.backups.pool.trial import Cut
     from dwcp_maintenance.backups.retention import read_history
-    from dwcp_maintenance.backups.server import (
-        prepare_backup,
-        prepare_site_backup,
-        serve_backup,
-        serve_volume,
-        share_backup,
-    )
     from dwcp_maintenance.backups.sources import Sources
     from dwcp_operator.local.backup_version import cluster_version_of
     from dwcp_runtime.tls.certificates import TlsFiles
@@ -630,25 +624,25 @@ def serve(
         # Do not look for a member's files, because the volume may have lost them all.
         is_for_backups = bool(genesis or at or compare or accepts_loss)
         if len(names) == 1 and Path(names[0]).is_dir() and not is_for_backups:
-            asyncio.run(serve_volume(Path(names[0]), file, *listen, origin_port, files))
+            asyncio.run(server.serve_volume(Path(names[0]), file, *listen, origin_port, files))
             return
         with _job_progress() as on_progress:
             history = read_history(data_dir) if data_dir and accepts_loss else None
             cut = Cut(until, skip_commands_from)
             sources = replace(sources, cut=cut, history=history, on_progress=on_progress)
             if site_key is None:
-                origin, loss = prepare_backup(
+                origin, loss = server.prepare_backup(
                     sources, names, compare, file, accepts_loss=accepts_loss
                 )
             else:
-                origin, loss = prepare_site_backup(sources, names, compare, file, site_key)
+                origin, loss = server.prepare_site_backup(sources, names, compare, file, site_key)
             if share is not None:
-                loss = f"with the file {share_backup(file, share, key, on_progress)} alone, {loss}"
+                shared = server.share_backup(file, share, key, on_progress)
+                loss = f"with the file {shared} alone, {loss}"
         click.echo(f"serving entry {origin.index} on {join_address(*listen)}")
         version = cluster_version_of(file, origin)
-        asyncio.run(
-            serve_backup(file, origin, loss, *listen, origin_port, files, cluster_version=version)
-        )
+        ports = (*listen, origin_port)
+        asyncio.run(server.serve_backup(file, origin, loss, *ports, files, cluster_version=version))
 
 
 def _print_removed(url: str) -> None:

@@ -45,7 +45,13 @@ from dwcp_cli.common.options import (
 )
 from dwcp_cli.common.output import RESULT, cell_text, say, show, warn
 from dwcp_cli.common.progress import byte_progress, progress_line
-from dwcp_cli.common.trust import ACCEPT_UNPROVEN, MACHINES, SITE_RECOVERY, exit_on_backup_errors
+from dwcp_cli.common.trust import (
+    ACCEPT_UNPROVEN,
+    MACHINES,
+    SITE_RECOVERY,
+    check_recovery_options,
+    exit_on_backup_errors,
+)
 from dwcp_runtime.progress import OnProgress, Progress
 
 if TYPE_CHECKING:
@@ -140,10 +146,7 @@ def recover(
     from dwcp_operator.resource.manifest import ManifestError
 
     deadline_s = None if timeout_s is None else time.monotonic() + timeout_s
-    if (file or genesis) and not backups:
-        raise click.UsageError("-f and --genesis need --backup")
-    if backups and (until is not None or skip_commands_from):
-        raise click.UsageError("--until and --skip-commands-from are not for a --backup")
+    check_recovery_options(backups, file or genesis, until is not None or skip_commands_from)
     wanted = None if file is None else read_manifest(file, data_dir)
     layout = _open(data_dir, wanted, backups)
     with (

@@ -14,7 +14,7 @@ valid, but the signers may no longer be members. An attacker could have stolen t
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, NoReturn
@@ -83,6 +83,14 @@ ACCEPT_UNPROVEN: Final = click.option(
     help="Use a backup even if its signers may no longer be members. By default, such a backup "
     "causes exit code 8.",
 )
+
+
+def check_recovery_options(backups: Sequence[str], site_option: object, cut_option: object) -> None:
+    """Refuse the options of a recovery that don't go with its source of data."""
+    if site_option and not backups:
+        raise click.UsageError("-f and --genesis need --backup")
+    if cut_option and backups:
+        raise click.UsageError("--until and --skip-commands-from are not for a --backup")
 
 
 def load_trusted(

@@ -18,7 +18,7 @@ from dwcp_cli.common.interrupt import if_interrupted, uninterrupted
 from dwcp_cli.common.options import SKIP_COMMANDS, UNTIL, timeout_option
 from dwcp_cli.common.output import RESULT, cell_text, say, show, warn
 from dwcp_cli.common.progress import progress_line
-from dwcp_cli.common.trust import SITE_RECOVERY
+from dwcp_cli.common.trust import SITE_RECOVERY, check_recovery_options
 from dwcp_cli.plugin.changes import STALL_S
 from dwcp_cli.plugin.cluster import KubeCluster, on_cluster
 from dwcp_cli.plugin.kubectl import KubeError, Object
@@ -87,8 +87,7 @@ def recover(
     sites. A site without data needs only the second run. A new site also needs --genesis.
     From the manifest in -f, only the policy is used.
     """
-    if (file or genesis) and not backups:
-        raise click.UsageError("-f and --genesis need --backup")
+    check_recovery_options(backups, file or genesis, until is not None or skip_commands_from)
     is_site = "site" in cluster.raw["spec"]
     old_policy = cluster.raw["spec"].get("policy")
     policy = None if file is None else _policy_in(file, cluster)
@@ -118,7 +117,11 @@ def recover(
                 raise
     with if_interrupted(f"The operator continues: see {cluster.plugin_command('status')}."):
         status = _finish(cluster, timeout_s)
-    if is_site:
+    _print_result(cluster, status)
+
+
+def _print_result(cluster: KubeCluster, status: Object) -> None:
+    if "site" in cluster.raw["spec"]:
         text = (
             "This site has recovered, and keeps its old volumes. The new cluster starts when all "
             f"sites have recovered: see {cluster.plugin_command('status')}.\n"
