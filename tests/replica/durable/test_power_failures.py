@@ -57,7 +57,7 @@ BUGS = {
         ("repaired-log", "forgotten a vote"),
     ),
     "the defragmented copy is not synced": (
-        (StateDirectory, "copy", "system.sync_file(file.fileno())"),
+        (StateDirectory, "_copy", "system.sync_file(file.fileno())"),
         ("state", "neither in the log nor in the state"),
     ),
     "the log is cut before the state is synced": (
