@@ -58,8 +58,13 @@ async def _serve(
     async def answer(request: web.Request) -> web.Response:
         if request.path == "/healthz":
             response = web.json_response({"status": "ok"})
+        elif not (work := long_work()):
+            # Stay silent, so that a Pod's startup probe fails. The restart then shows the operator
+            # again that the entry is stuck, and it gives the member a corrected image.
+            response = web.Response(status=503)
+            if request.transport is not None:
+                request.transport.abort()
         else:
-            work = long_work() or "try again"
             # The fields of an error, and those of /readyz.
             body = {"error": "not-running", "message": work, "status": "not-ready", "reason": work}
             response = web.json_response(body, status=503)

@@ -14,7 +14,7 @@ cache, that can take minutes. Reads by a user's state machine do not count, beca
 them from an endless loop.
 
 The entry may just be slow, like a large data migration. So before it exits, the process writes the
-entry's index to a *note* file in the volume. After the restart, that entry has no time limit.
+entry's index to a *note* file in the volume. After the restart, that entry gets an hour.
 
 Other hangs are noticed from outside, because the member no longer answers `/healthz`. While the
 watchdog lets long work go on, stand_in.py answers in the loop's place.
@@ -39,6 +39,7 @@ from dwcp_replica.node.config import EXIT_STUCK
 from dwcp_replica.store.store import Store
 
 STUCK_S: Final = 10
+EXCUSED_S_MAX: Final = 3600
 READS_MAX: Final = 100_000_000
 """After this many reads in one entry, we assume that it reads the same records over and over."""
 POSTPONE_EVERY_S: Final = 1.0
@@ -65,11 +66,18 @@ class Watchdog:
         self._work = ""
 
     def long_work(self) -> str | None:
-        """Describe the work that blocks the event loop, if it may go on. Can run in any thread."""
+        """Describe the work that blocks the event loop, if it may go on. Can run in any thread.
+
+        The description is empty for an excused entry that does not advance.
+        """
+        if self._rings > EXCUSED_S_MAX:
+            return None
         is_long = self._work_seen_s - self._loop_ran_s >= LONG_WORK_S
         # The handler cannot run while a call into C hangs, for example on a dead disk.
         is_recent = time.monotonic() - self._work_seen_s < STUCK_S
-        return self._work if is_long and is_recent else None
+        if not (is_long and is_recent):
+            return None
+        return self._work if self._rings < STUCK_S else ""
 
     async def run(self) -> None:
         """Postpone the alarm until cancelled. Must run on the main thread."""

@@ -138,6 +138,5 @@ def test_a_command_that_is_only_slow_ends(tmp_path: Path, monkeypatch: pytest.Mo
     with running(tmp_path, "mode: Internet") as local:
         assert command(local, b"sleep", 200_000) == b"2"
         assert "exit code 71" in local.log()
-        assert "busy with entry" in local.log()
         assert "hangs:" not in local.log()
         local.wait("health", lambda: local.status()["summary"] == "Healthy", 90)

@@ -35,3 +35,7 @@ def test_it_answers_only_during_long_work() -> None:
         assert ask(listening, "/healthz", 30) == (200, {"status": "ok"})
         status, body = ask(listening, "/readyz", 30)
         assert (status, body["reason"]) == (503, work)
+        work = ""
+        assert ask(listening, "/healthz", 30) == (200, {"status": "ok"})
+        with pytest.raises(OSError):
+            ask(listening, "/readyz", 30)
