@@ -36,9 +36,10 @@ TOPICS: Final = {
     "Documents": (
         "doc Doc crdt.Transaction Change crdt.Conflict crdt.Candidate list_documents DocumentList "
         "unsent_documents UnsentEdit "
-        "delete_document "
+        "delete_document watch_documents DocumentChange crdt.LastEdit "
         "document_settings set_document_settings DocumentSettings StrategyRule"
     ),
+    "Devices": "enroll_devices revoke_device list_devices Device",
     "Administration": (
         "rights ClientRights compact store_status StatusResult command EpochRecord SignedGenesis"
     ),

@@ -19,6 +19,7 @@ if TYPE_CHECKING:  # `as` tells type checkers that a name is public
     from dwcp.client import Client as Client
     from dwcp.documents.doc import Change as Change
     from dwcp.documents.doc import Doc as Doc
+    from dwcp.documents.prefix_watch import DocumentChange as DocumentChange
     from dwcp.documents.unsent import UnsentEdit as UnsentEdit
     from dwcp.errors import BadCluster as BadCluster
     from dwcp.errors import BadReceipt as BadReceipt
@@ -69,6 +70,7 @@ if TYPE_CHECKING:  # `as` tells type checkers that a name is public
     from dwcp.sync import SyncClient as SyncClient
     from dwcp_protocol.keys import prefix_end as prefix_end
     from dwcp_protocol.messages.codes import Code as Code
+    from dwcp_protocol.messages.documents.devices import Device as Device
     from dwcp_protocol.messages.documents.strategies import DocumentSettings as DocumentSettings
     from dwcp_protocol.messages.documents.strategies import StrategyRule as StrategyRule
     from dwcp_protocol.messages.operations import Compare as Compare
@@ -91,6 +93,8 @@ _NAMES = {
     "dwcp._session.operation_queue": "Limits",
     "dwcp.client": "Client",
     "dwcp.documents.doc": "Change Doc",
+    "dwcp.documents.prefix_watch": "DocumentChange",
+    "dwcp_protocol.messages.documents.devices": "Device",
     "dwcp.documents.unsent": "UnsentEdit",
     "dwcp_runtime.documents.errors": "DocumentFileError",
     "dwcp.errors": "BadCluster BadReceipt BrokenAnswer Busy ClientClosed ClientFailed "

@@ -11,13 +11,14 @@ Simple methods such as `get` and `put` are inherited from api/calls.py. All meth
 from __future__ import annotations
 
 import ssl
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Self
 
 from dwcp._session.deadlines import DEADLINE_MS
 from dwcp._session.operation_queue import Limits
+from dwcp.api import devices
 from dwcp.api.calls import Calls
 from dwcp.api.drivers import Drivers
 from dwcp.api.watch import Watch
@@ -29,6 +30,7 @@ from dwcp.recipes.mirror import MAX_AGE_MS, Mirror
 from dwcp.recipes.update import ATTEMPTS, Changes, Modify, update
 from dwcp_protocol.arguments import check_created, checked
 from dwcp_protocol.keys import as_bytes, key_range
+from dwcp_protocol.messages.documents.devices import Device
 from dwcp_protocol.messages.documents.names import DocumentListRequest, DocumentNames
 from dwcp_protocol.messages.epoch_chain import CertifiedRecord, RecordChain
 from dwcp_protocol.messages.records import EpochRecord, SignedGenesis
@@ -41,6 +43,7 @@ from dwcp_protocol.messages.watch import Filter
 from dwcp_runtime.files.client_directory import (
     CLIENT_KEY_FILE,
     ClientFiles,
+    DeviceName,
     KeySource,
     read_directory,
     verified_genesis,
@@ -49,6 +52,7 @@ from dwcp_runtime.identity import Ed25519Signer
 
 if TYPE_CHECKING:  # imported on first use: most programs have no documents
     from dwcp.documents.doc import Doc
+    from dwcp.documents.prefix_watch import DocumentChange
 
 DOCUMENTS_FILE: Final = "documents.db"
 
@@ -198,6 +202,8 @@ class Client(Calls):
             documents_dir=documents_dir,
             via=via,
             short_lived=short_lived,
+            public_address=files.public_address,
+            device=files.device,
         )
         drivers.directory = Path(data_dir).absolute()
         return cls(drivers)
@@ -225,7 +231,7 @@ class Client(Calls):
         If it is connected, it waits just as long for saved edits of documents that are not open.
 
         Raises:
-            DocumentFileError: If received edits of documents cannot be saved.
+            Nothing.
 
         Example:
             >>> async with dwcp.Client.from_directory(".dwcp") as client:
@@ -439,6 +445,33 @@ class Client(Calls):
         """
         return self._driver.doc(name)
 
+    def watch_documents(self, prefix: str = "") -> AsyncIterator[DocumentChange]:
+        """Follow all documents whose names start with a prefix, also those that are created later.
+
+        You get each document once it is in sync, and again after each change. The watch goes on
+        through outages.
+
+        Args:
+            prefix: The beginning of the names.
+
+        Returns:
+            An endless asynchronous iterator of `DocumentChange`. It skips versions if you read
+            slowly.
+
+        Raises:
+            Refused: If this client may read no such document, or is a device.
+
+        Example:
+            >>> with other_client.doc("pumps/7").edit() as edit:
+            ...     edit.set("celsius", 21)
+            >>> async for change in client.watch_documents("pumps/"):
+            ...     if change.view:
+            ...         break
+            >>> change.name, change.view
+            ('pumps/7', {'celsius': 21})
+        """
+        return self._driver.watch_documents(prefix)
+
     def unsent_documents(self) -> list[str]:
         """List the documents in which this client has edits that are not safe yet.
 
@@ -508,7 +541,7 @@ class Client(Calls):
             True if the document existed.
 
         Raises:
-            Refused: If this client may not write the key `documents/NAME`.
+            Refused: If this client may not write the keys `documents/NAME` and `delete-documents/`.
 
         Example:
             >>> doc = client.doc("cart")
@@ -519,6 +552,79 @@ class Client(Calls):
             (True, {})
         """
         return await self._driver.delete_document(name, timeout_ms)
+
+    async def enroll_devices(
+        self, keys: Mapping[str, bytes], *, timeout_ms: int | None = None
+    ) -> list[Device]:
+        """Give devices identities of their own. They get this client's rights for documents.
+
+        One of this client's prefixes must contain `{device}`. `dwcp device enroll` also writes the
+        devices' directories. If the call fails, some may be enrolled. You can repeat it.
+
+        Args:
+            keys: Each device's public key of 32 bytes, by its name.
+            timeout_ms: How long to wait for each 64 devices, in milliseconds. None uses the
+                client's `deadline_ms`.
+
+        Returns:
+            A `Device` for each one that was not enrolled before.
+
+        Raises:
+            Refused: If a name is invalid or taken, or this client cannot enroll devices.
+
+        Example:
+            >>> await client.enroll_devices({"pump-7": bytes(32)})
+            Traceback (most recent call last):
+            dwcp.errors.Refused: the client default cannot enroll devices: ...
+        """
+        return await devices.enroll(self._driver, keys, timeout_ms)
+
+    async def revoke_device(self, name: str, *, timeout_ms: int | None = None) -> bool:
+        """End a device's access at once. Its documents stay.
+
+        Args:
+            name: The device's name.
+            timeout_ms: How long to wait, in milliseconds. None uses the client's `deadline_ms`.
+
+        Returns:
+            True if the device was enrolled.
+
+        Raises:
+            Refused: If another client has enrolled the device, and this one is no admin.
+
+        Example:
+            >>> await client.revoke_device("pump-7")
+            False
+        """
+        return await devices.revoke(self._driver, name, timeout_ms)
+
+    async def list_devices(
+        self, prefix: str = "", *, timeout_ms: int | None = None
+    ) -> list[Device]:
+        """List the devices that this client has enrolled. An admin sees all.
+
+        Args:
+            prefix: List only the names that start with this.
+            timeout_ms: How long to wait for each 1,000 devices, in milliseconds. None uses the
+                client's `deadline_ms`.
+
+        Returns:
+            A `Device` for each, sorted by name.
+
+        Raises:
+            Refused: If this client is a device.
+
+        Example:
+            >>> await client.list_devices()
+            []
+        """
+        return await devices.list_all(self._driver, prefix, timeout_ms)
+
+    @property
+    def device(self) -> str | None:
+        """The device's name if this client was created from a device's directory, or else None."""
+        device = self._driver.device
+        return None if device is None else device.name
 
     @property
     def liars(self) -> Mapping[str, str]:
@@ -584,6 +690,8 @@ def client_of(
         deadline_ms=deadline_ms,
         authority=files.authority,
         short_lived=short_lived,
+        public_address=files.public_address,
+        device=files.device,
     )
     return Client(drivers)
 
@@ -600,6 +708,8 @@ def _drivers(
     limits: Limits | None = None,
     documents_dir: Path | str | None = None,
     via: Collection[str] | None = None,
+    public_address: str | None = None,
+    device: DeviceName | None = None,
 ) -> Drivers:
     create = partial(
         Driver,
@@ -611,5 +721,7 @@ def _drivers(
         document_file=None if documents_dir is None else Path(documents_dir, DOCUMENTS_FILE),
         via=via,
         short_lived=short_lived,
+        public_address=public_address,
+        device=device,
     )
     return Drivers(create, key, records)

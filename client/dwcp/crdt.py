@@ -38,6 +38,7 @@ from dwcp_protocol.crdt import (
     sync,
 )
 from dwcp_protocol.crdt.conflicts import Candidate
+from dwcp_protocol.crdt.document import LastEdit
 
 __all__ = [
     "Authors",
@@ -48,6 +49,7 @@ __all__ = [
     "Custom",
     "Document",
     "DocumentStore",
+    "LastEdit",
     "LastWriteWins",
     "Manual",
     "MultiValue",

@@ -48,6 +48,7 @@ from dwcp.api.lease import Lease
 from dwcp.api.watch import Watch
 from dwcp.client import Client
 from dwcp.documents.doc import Change, Doc
+from dwcp.documents.prefix_watch import DocumentChange
 from dwcp.kv.results import WatchResponse
 from dwcp.kv.scan import Scan
 from dwcp.kv.txn import Condition
@@ -303,6 +304,7 @@ class SyncClient(Twin, of=Client):
     """
 
     liars: Mapping[str, str]
+    device: str | None
     connected: Mapping[str, bool]
     public_key: bytes
     genesis: EpochRecord
@@ -383,6 +385,10 @@ class SyncClient(Twin, of=Client):
     mirror = returning(SyncMirror, Client.mirror)
     doc = returning(SyncDoc, Client.doc)
     delete_document = blocking(Client.delete_document)
+    watch_documents = returning(IteratorTwin[DocumentChange], Client.watch_documents)
+    enroll_devices = blocking(Client.enroll_devices)
+    revoke_device = blocking(Client.revoke_device)
+    list_devices = blocking(Client.list_devices)
     unsent_documents = plain(Client.unsent_documents)
     list_documents = blocking(Client.list_documents)
     document_settings = blocking(Client.document_settings)

@@ -22,6 +22,7 @@ class NodeLimits:
     # The client port
     connections_max: int = 4096
     """The maximum number of connections for keys. As many more may sync documents."""
+    device_connections_max: int = 16_384
     site_unsent_bytes_max: int = 64 * 1024 * 1024
     client_unsent_bytes_max: int = 256 * 1024 * 1024
     """The maximum size of unsent answers, summed over all connections of an owner."""
@@ -89,6 +90,9 @@ class NodeLimits:
     sender. An honest sender never reaches this limit: it sends at most WINDOW_BYTES, and then waits
     for us to catch up.
     """
+    device_queue_bytes: int = WINDOW_BYTES + 2 * 1024 * 1024
+    fleet_queue_bytes: int = 16 * WINDOW_BYTES
+    """The same limit for one device, and for all devices of an owner."""
     frontier_check_s: float = 5.0
     """How often a member checks whether old edits of documents can be deleted."""
 

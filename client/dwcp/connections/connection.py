@@ -42,6 +42,7 @@ REFUSALS: Final = (UNKNOWN_CLIENT, "revoked")
 """The close reasons that a replica sends to an unknown or revoked client."""
 _NOT_TRIED: Final = "not tried yet"
 _OTHER_CERTIFICATE: Final = "another server answers at its address, or ca.crt is missing"
+_UNKNOWN_KEY: Final = "it does not know this client's key"
 _OTHER_KEY: Final = "its public key differs from the one in its record (another-member)"
 
 _random: Final = random.SystemRandom()
@@ -127,6 +128,11 @@ class Connection(Generic[MessageT]):
         return self._problem in (_OTHER_CERTIFICATE, _OTHER_KEY)
 
     @property
+    def is_refused(self) -> bool:
+        """True if the member has ended the last connection because of our key."""
+        return self._problem == _UNKNOWN_KEY
+
+    @property
     def is_receiving(self) -> bool:
         """True if a part of the next frame has arrived."""
         is_between_parts = time.monotonic() * 1000 < self._assembler.busy_until_ms
@@ -194,7 +200,7 @@ class Connection(Generic[MessageT]):
                 else:
                     self._problem = str(error) or "no answer"
                 return False
-            self._problem = "it does not know this client's key"
+            self._problem = _UNKNOWN_KEY
             self._on_refusal()
             # Retry soon if our key is unknown. It may be so new that this member has not seen it.
             self._is_key_unknown = socket.close_reason == UNKNOWN_CLIENT

@@ -18,6 +18,7 @@ import msgspec
 from dwcp._session.reply_checker import ReplyChecker
 from dwcp.connections.connection import Connection, Incoming
 from dwcp_protocol.messages.envelope import ClaimSession
+from dwcp_protocol.messages.records import Member
 
 
 class MemberConnections:
@@ -28,7 +29,9 @@ class MemberConnections:
         checker: ReplyChecker,
         create: Callable[[int], Connection[Incoming]],
         start_task: Callable[[Coroutine[Any, Any, None], str], asyncio.Task[None]],
+        url_of: Callable[[Member], str],
     ) -> None:
+        self._url_of = url_of
         self.by_number = [create(number) for number in range(checker.n)]
         self._checker = checker
         self._create = create
@@ -55,7 +58,7 @@ class MemberConnections:
         current = self._checker.members
         for number in sorted(current):
             connection = self.by_number[number]
-            connection.url = self._checker.peers[number].client
+            connection.url = self._url_of(self._checker.peers[number])
             if number not in self._tasks:
                 self._tasks[number] = self._start_task(connection.run(), f"dwcp-member-{number}")
         for number in self._tasks.keys() - current:

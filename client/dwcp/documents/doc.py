@@ -133,7 +133,8 @@ class Doc:
 
         Returns:
             A `dwcp.crdt.Conflict` for each such path. Its `candidates` are the conflicting writes,
-            with the latest write last. Each has a `value`, and the writer's name in `client`.
+            with the latest write last. Each has a `value`, a `time_ms`, and the writer's name in
+            `client` and `device`.
 
         Raises:
             DocumentDeleted: If the document was deleted.
@@ -189,7 +190,8 @@ class Doc:
 
         Raises:
             BadEdit: If the edit is invalid or too large.
-            OutboxFull: If 10,000 edits of this document are not safe yet.
+            OutboxFull: If 10,000 edits of this document are not safe yet. Offline edits that only
+                use `set` and `increment` are combined, and don't pile up.
             dwcp.crdt.OperationRefused: If this client lacks the right to write the document.
             DocumentFileError: If the edit cannot be saved. If the disk is full, the error is also
                 a `NotExecuted`, and the document stays unchanged.
@@ -333,10 +335,10 @@ class Doc:
         Raises:
             NotEnoughReplies: If that does not happen in time. The client keeps sending the edits,
                 so don't repeat them. Call `safe` again.
-            Indeterminate: If some edits are too old to merge, and may be lost. This can happen if
-                an edit stays unconfirmed while 1,024 newer processes change the document with the
-                same signing key. Check the document's content before you repeat the edits.
-                Also raised if `discard_unsent` discards edits during the wait.
+            Indeterminate: If some edits may be lost. Check the document's content before you repeat
+                them. This is raised once after `documents_dir` was damaged, or after an edit was
+                cut off on its way and other programs with the same key went on for long. It is also
+                raised if `discard_unsent` discards edits during the wait.
             DocumentDeleted: If the document was deleted.
 
         Example:
@@ -355,11 +357,13 @@ class Doc:
             raise errors.Indeterminate(
                 f"edits of {self.name!r} were discarded before they were safe: check the document"
             )
+        if loss := self._synchronizer.take_loss():
+            raise errors.Indeterminate(f"{loss}: check the documents. All other edits are safe")
         self._doubtful = self._outbox.reported = self._outbox.doubtful
         if count := self._doubtful - reported:
             raise errors.Indeterminate(
                 f"{count} edits of {self.name!r} are too old to merge, and may be lost: check the "
-                "document, and give each device that works offline a document of its own"
+                "document, and give each program that works offline a key or a document of its own"
             )
 
     async def changes(self) -> AsyncIterator[Change]:

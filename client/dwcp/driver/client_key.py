@@ -160,6 +160,17 @@ class ClientKey:
         return signer, epoch
 
 
+class DeviceKey(ClientKey):
+    """A device's key. No epoch record lists it, and it is never rotated."""
+
+    def check(self) -> None:
+        """Do nothing. Only the members know whether the device is still enrolled."""
+
+    def author(self) -> tuple[Ed25519Signer, int]:
+        """Return the signing key and the epoch to use for a new edit."""
+        return self.signer, self._chain.current.epoch
+
+
 def _last_listed(chain: RecordChain, key: bytes) -> tuple[EpochRecord, str] | None:
     """Find the last record that lists this key. Return that record and the client's name."""
     for record in reversed(chain.records):

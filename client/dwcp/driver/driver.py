@@ -12,6 +12,8 @@ When a new epoch record arrives, the driver connects to the listed members, and 
 client's signing key is still valid. A connected member is *usable* only after a quorum has
 confirmed that the client has the newest record.
 
+A device uses only documents. Its driver has no session, and opens no connections for keys.
+
 `dwcp.Client` offers the part of the driver that applications need. DWCP's own programs, such as the
 gateway, get the rest through `driver_of`.
 """
@@ -24,12 +26,12 @@ import math
 import os
 import secrets
 import ssl
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 import msgspec
 
@@ -57,10 +59,11 @@ from dwcp._session.step_scheduler import StepScheduler
 from dwcp.connections import place
 from dwcp.connections.connection import Connection, Incoming
 from dwcp.connections.member_connections import MemberConnections
-from dwcp.driver.client_key import ClientKey
+from dwcp.driver.client_key import ClientKey, DeviceKey
 from dwcp.driver.lazy_documents import LazyDocuments
 from dwcp.driver.learned_records import save_new_members
 from dwcp.driver.lifecycle import Lifecycle
+from dwcp.driver.member_search import MemberSearch
 from dwcp.driver.recovery_signs import RecoverySigns, is_cut_off, meets_only_strangers
 from dwcp.driver.subscription import Subscription, Subscriptions
 from dwcp.kv import rights
@@ -68,6 +71,7 @@ from dwcp.kv.results import Answered, Header
 from dwcp_protocol.limits import Owner
 from dwcp_protocol.messages.codes import Code
 from dwcp_protocol.messages.decoders import decoder_of
+from dwcp_protocol.messages.documents.devices import DOCUMENTS_PREFIX
 from dwcp_protocol.messages.documents.names import DocumentDeleteRequest, DocumentNames
 from dwcp_protocol.messages.envelope import BusyReply, Envelope, Rejected
 from dwcp_protocol.messages.epoch_chain import CertifiedRecord, RecordChain
@@ -81,11 +85,19 @@ from dwcp_protocol.messages.hello import (
 from dwcp_protocol.messages.operations import Failure, Operation, StatusRequest, StatusResponse
 from dwcp_protocol.messages.query import Query
 from dwcp_protocol.messages.records import EpochRecord, Member
+from dwcp_protocol.messages.rights import ALL_RIGHTS, intersection
 from dwcp_protocol.messages.shared_replies import SharedReplies
+from dwcp_protocol.messages.sites import rights_in
 from dwcp_protocol.messages.watch import Filter, Page, Pull, watched
 from dwcp_runtime import tracing
-from dwcp_runtime.files.client_directory import OUTDATED_FILES_ADVICE, KeySource, advice_if_cut_off
+from dwcp_runtime.files.client_directory import (
+    OUTDATED_FILES_ADVICE,
+    DeviceName,
+    KeySource,
+    advice_if_cut_off,
+)
 from dwcp_runtime.identity import Ed25519Signer, Ed25519Verifier
+from dwcp_runtime.net.public_address import url_of
 from dwcp_runtime.tls.trust import pinned
 
 if TYPE_CHECKING:  # loaded when a program uses them: most never do
@@ -93,6 +105,7 @@ if TYPE_CHECKING:  # loaded when a program uses them: most never do
 
     from dwcp.documents._sync.hooks import Hooks
     from dwcp.documents.doc import Doc
+    from dwcp.documents.prefix_watch import DocumentChange
     from dwcp.driver.client_spans import ClientSpans
 
 _Response = TypeVar("_Response")
@@ -116,8 +129,13 @@ class _MemberAccess:
     """Authenticates the client to the members, and the members to the client."""
 
     def __init__(
-        self, genesis_hash: bytes, key: ClientKey, authority: ssl.SSLContext | None
+        self,
+        genesis_hash: bytes,
+        key: ClientKey,
+        authority: ssl.SSLContext | None,
+        public_address: str | None,
     ) -> None:
+        self._public_address = public_address
         self.authority = authority
         self._genesis_hash = genesis_hash
         self._key = key
@@ -125,6 +143,10 @@ class _MemberAccess:
     def sign_hello(self, hello: ServerHello) -> ClientHello:
         """Answer a member's greeting with the client's current key."""
         return client_hello(self._genesis_hash, self._key.signer, hello)
+
+    def url_of(self, member: Member) -> str:
+        """The URL at which this client reaches a member."""
+        return url_of(member, self._public_address)
 
     def trust(self, member: Member) -> aiohttp.Fingerprint | ssl.SSLContext:
         """Return what verifies a member's TLS certificate: the CA, or else a known fingerprint."""
@@ -137,7 +159,8 @@ class _MemberAccess:
 
         with suppress(MemberError):
             async with http_session() as http:
-                return await MemberClient.of(http, member, self.trust).records(epoch)
+                client = MemberClient(http, member.name, self.url_of(member), self.trust(member))
+                return await client.records(epoch)
         return ()
 
 
@@ -157,6 +180,8 @@ class Driver:
         via: Collection[str] | None,
         records: tuple[CertifiedRecord, ...],
         short_lived: bool,
+        public_address: str | None = None,
+        device: DeviceName | None = None,
     ) -> None:
         # Import the HTTP module now, because it loads aiohttp, which is slow. Otherwise the import
         # would stall the event loop when the client first fetches a new epoch record.
@@ -185,19 +210,24 @@ class Driver:
                 f"the stored epoch records of this cluster are not valid: {fault}. If the cluster "
                 "was recovered, export this client again"
             )
-        self.key = ClientKey(key, key_source, self._core.checker.records)
+        self.device = device
+        key_type = ClientKey if device is None else DeviceKey
+        self.key = key_type(key, key_source, self._core.checker.records)
         if self.key.refusal is not None:
             raise errors.BadCluster(str(self.key.refusal))
         self._lifecycle = Lifecycle(self._fail_all)
-        self._access = _MemberAccess(genesis.hash(), self.key, authority)
+        self._access = _MemberAccess(genesis.hash(), self.key, authority, public_address)
         checker = self._core.checker
         self._follower = EpochFollower(checker, self._access.records_of, self._learn)
         self._confirmations = Confirmations(checker)
         self._probe = HistoryProbe(checker, self._history)
         self._usable = frozenset[int]()
-        signs = RecoverySigns(genesis, self.key.directory)
-        connect = partial(self._connection, signs)
-        self._connections = MemberConnections(checker, connect, self._lifecycle.start_task)
+        self._signs = RecoverySigns(genesis, self.key.directory)
+        self._search = MemberSearch(checker, public_address, self._is_cut_off, self._learn)
+        self._needs_search = bool(public_address or device or genesis.has_sites)
+        self._connections = MemberConnections(
+            checker, self._connection, self._lifecycle.start_task, self._access.url_of
+        )
         self._core.sources.is_sending = self._connections.is_receiving
         self._lies = LieReporter(checker, self.tell_members, partial(self.execute, timeout_ms=None))
         self.watches = Subscriptions(
@@ -241,9 +271,32 @@ class Driver:
             self._lifecycle.start_task(self._follower.run(), "dwcp-epochs")
             self._lifecycle.start_task(self._probe.run(), "dwcp-history")
             self._lifecycle.start_task(self._lies.run(), "dwcp-doubts")
+            if self._needs_search:
+                self._lifecycle.start_task(self._search.run(), "dwcp-search")
             self._follow_key()
-            self._connections.follow_members()
+            self._follow_members()
             self._documents.send_saved()
+
+    def _follow_members(self) -> None:
+        if self.device is None:
+            self._connections.follow_members()
+
+    def _main_connections(self) -> Sequence[Connection[Any]]:
+        """The connections that show whether this client reaches the cluster."""
+        return self._connections.running() if self.device is None else self._documents.connections()
+
+    def _is_cut_off(self) -> bool:
+        connections = self._main_connections()
+        return is_cut_off(connections) and not any(one.is_refused for one in connections)
+
+    def check_not_device(self) -> None:
+        """Raise errors.Refused if this is a device."""
+        if self.device is not None:
+            raise errors.Refused(
+                Code.PERMISSION_DENIED,
+                f"{self.device.name} is a device, which can only read and edit documents by name: "
+                "use the directory of a client in spec.clients",
+            )
 
     async def close(self) -> None:
         """Close the session and all connections. See Client.close."""
@@ -291,6 +344,16 @@ class Driver:
         self.start()
         return self._documents.open(name)
 
+    def watch_documents(self, prefix: str) -> AsyncIterator[DocumentChange]:
+        """See Client.watch_documents."""
+        self.start()
+        self.check_not_device()
+        key = DOCUMENTS_PREFIX + prefix
+        readable = rights_in(self.record).get(self.public_key, ALL_RIGHTS).read
+        if not intersection((key,), readable):
+            raise rights.denied(f"to read keys that begin with {key!r}", self.record)
+        return self._documents.watch(prefix)
+
     def unsent_documents(self) -> list[str]:
         """See Client.unsent_documents."""
         self.start()
@@ -307,9 +370,19 @@ class Driver:
         return bool(deleted.names)
 
     def _key_problem(self) -> str:
-        if meets_only_strangers(self._connections.running()):
+        connections = self._main_connections()
+        if meets_only_strangers(connections):
             return OUTDATED_FILES_ADVICE
-        return self.key.problem()
+        if self.device is None:
+            return self.key.problem()
+        if sum(connection.is_refused for connection in connections) > self._core.checker.faulty_max:
+            return (
+                f"the device {self.device.name} was revoked, or is not enrolled with this key: "
+                "see `dwcp device list`"
+            )
+        if is_cut_off(connections):
+            return f"no member is connected: {connections[0].url}: {connections[0].problem}"
+        return ""
 
     def _hooks(self) -> Hooks:
         """Collect the parts of this client that the document synchronizer uses."""
@@ -322,11 +395,15 @@ class Driver:
             verifier=Ed25519Verifier(),
             checker=self._core.checker,
             start=self._lifecycle.start_task,
+            url_of=self._access.url_of,
             trust=self._access.trust,
             authority=self._access.authority,
             answer=self._access.sign_hello,
             heard_of=self._follower.heard_of,
             learn=self._learn,
+            on_notice=self._on_device_notice,
+            on_failure=self._on_failure if self.device else lambda: None,
+            device=self.device,
             ask=self.ask,
             check_running=self.start,
             place=self.place,
@@ -343,6 +420,7 @@ class Driver:
         progress: bool = False,
     ) -> Subscription:
         """Create a watch that has not started yet. See Client.watch."""
+        self.check_not_device()
         interval = watched(key, range_end)
         if interval is None:
             raise errors.Refused(Code.INVALID_ARGUMENT, "no key lies in this interval")
@@ -423,6 +501,7 @@ class Driver:
         errors.DWCPError or TypeError.
         """
         self.start()
+        self.check_not_device()
         if self.key.refusal is not None:
             raise self.key.refusal
         deadline_ms = self._deadline_ms if timeout_ms is None else timeout_ms
@@ -545,8 +624,8 @@ class Driver:
     def connected(self) -> Mapping[str, bool]:
         """Which members this client is connected to, by name."""
         peers = self._core.checker.peers
-        numbers = self._core.checker.current
-        return {peers[number].name: self._connections.by_number[number].up for number in numbers}
+        up = {connection.member for connection in self._main_connections() if connection.up}
+        return {peers[number].name: number in up for number in self._core.checker.current}
 
     @property
     def refused(self) -> Mapping[str, int]:
@@ -590,15 +669,16 @@ class Driver:
             for release in list(self.releases):  # somebody else may have our locks already
                 release()
 
-    def _check_directory(self, signs: RecoverySigns) -> None:
+    def _on_failure(self) -> None:
         """After a connection has failed, look for a recovery or for newer records."""
         if self._lifecycle.failure is not None:
             return
-        if reason := signs.check(self._connections.running()):
+        self._search.note_failure()
+        if reason := self._signs.check(self._main_connections()):
             self._lifecycle.fail("dwcp-genesis", reason)
             self.close_documents()
             return
-        records = signs.records_if_cut_off(self._connections.running())
+        records = self._signs.records_if_cut_off(self._main_connections())
         if self._lifecycle.is_running and records and records[-1].record.epoch > self.record.epoch:
             self._learn(records)
 
@@ -715,19 +795,19 @@ class Driver:
             case Broken(message):
                 self._fail(ticket, errors.BrokenAnswer(message))
 
-    def _connection(self, signs: RecoverySigns, number: int) -> Connection[Incoming]:
+    def _connection(self, number: int) -> Connection[Incoming]:
         member = self._core.checker.peers[number]
         return Connection(
             member=number,
             identity=member.identity,
-            url=member.client,
+            url=self._access.url_of(member),
             certificate=member.certificate,
             authority=self._access.authority,
             answer=self._access.sign_hello,
             on_change=self._on_change,
             on_message=self._on_message,
             on_refusal=self._follower.check_now,
-            on_failure=partial(self._check_directory, signs),
+            on_failure=self._on_failure,
         )
 
     def _learn(self, records: tuple[CertifiedRecord, ...]) -> None:
@@ -736,7 +816,7 @@ class Driver:
         fault = self._core.learn(records, self._now_ms())
         if fault is not None:
             _log.warning("epoch records were refused: %s", fault)
-        self._connections.follow_members()
+        self._follow_members()
         if self._core.checker.epoch > before.epoch:
             self.watches.epoch_changed()
             save_new_members(self.key.directory, self.chain, before.members)
@@ -786,6 +866,11 @@ class Driver:
         self._confirmations.named_epoch(member, epoch)
         self._follower.heard_of(epoch, member)
         self._use_members()
+
+    def _on_device_notice(self, member: int, notice: EpochNotice) -> None:
+        if notice.certified is not None:
+            self._follower.received(notice.certified, member)
+        self._follower.heard_of(notice.epoch, member)
 
     def _use_members(self) -> None:
         """Tell the session and the watches which members they may use."""

@@ -8,18 +8,20 @@ program uses a document, or when an earlier run has left unsent edits.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from dwcp import errors
 from dwcp_protocol.messages.codes import Code
 
 if TYPE_CHECKING:
+    from dwcp.connections.connection import Connection
     from dwcp.documents._sync.hooks import Hooks
     from dwcp.documents._sync.synchronizer import Synchronizer
     from dwcp.documents.doc import Doc
+    from dwcp.documents.prefix_watch import DocumentChange
 
 
 class LazyDocuments:
@@ -46,6 +48,16 @@ class LazyDocuments:
         synchronizer = self._started()
         synchronizer.open(name)
         return Doc(synchronizer, name)
+
+    def watch(self, prefix: str) -> AsyncIterator[DocumentChange]:
+        """See Client.watch_documents."""
+        from dwcp.documents.prefix_watch import PrefixWatch
+
+        return PrefixWatch(self._started(), self._make_hooks().ask, prefix).changes()
+
+    def connections(self) -> list[Connection[Any]]:
+        """The connections for documents."""
+        return [] if self._synchronizer is None else self._synchronizer.members.connections()
 
     def send_saved(self) -> None:
         """Start sending the edits that an earlier run has left in the file."""

@@ -18,12 +18,12 @@ import logging
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
 from dwcp import errors
-from dwcp.connections.connection import Connection, Incoming
+from dwcp.connections.connection import Connection
 from dwcp_protocol.messages.epoch_chain import CertifiedRecord
 from dwcp_protocol.messages.records import EpochRecord
 from dwcp_runtime.files.client_directory import OUTDATED_FILES_ADVICE, known_records, new_genesis_in
@@ -43,7 +43,7 @@ class RecoverySigns:
         self._read_due_s = 0.0
 
     def records_if_cut_off(
-        self, connections: Sequence[Connection[Incoming]]
+        self, connections: Sequence[Connection[Any]]
     ) -> tuple[CertifiedRecord, ...]:
         """Read the directory's records again if no member can be reached."""
         is_due = time.monotonic() >= self._read_due_s
@@ -55,7 +55,7 @@ class RecoverySigns:
         except (OSError, msgspec.DecodeError):
             return ()
 
-    def check(self, connections: Sequence[Connection[Incoming]]) -> errors.BadCluster | None:
+    def check(self, connections: Sequence[Connection[Any]]) -> errors.BadCluster | None:
         """Return the reason to stop the client, if there is one."""
         # Also log the advice, because a watch has no deadline at which it could fail.
         if not self._has_warned and meets_only_strangers(connections):
@@ -69,11 +69,11 @@ class RecoverySigns:
         )
 
 
-def is_cut_off(connections: Sequence[Connection[Incoming]]) -> bool:
+def is_cut_off(connections: Sequence[Connection[Any]]) -> bool:
     """True if the client has tried all members, and none is connected."""
-    return all(connection.has_failed for connection in connections)
+    return bool(connections) and all(connection.has_failed for connection in connections)
 
 
-def meets_only_strangers(connections: Sequence[Connection[Incoming]]) -> bool:
+def meets_only_strangers(connections: Sequence[Connection[Any]]) -> bool:
     """True if no member is connected, and another server answers at a member's address."""
     return is_cut_off(connections) and any(connection.is_stranger for connection in connections)

@@ -14,6 +14,8 @@ from dwcp import errors
 from dwcp_protocol.keys import intervals_used, prefix_end
 from dwcp_protocol.messages.audit import AuditRead, AuditWrite
 from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.documents.devices import DeviceRevokeRequest
+from dwcp_protocol.messages.documents.names import DocumentDeleteRequest
 from dwcp_protocol.messages.operations import (
     Command,
     Failure,
@@ -30,6 +32,7 @@ from dwcp_protocol.messages.reasons import Reason
 from dwcp_protocol.messages.records import EpochRecord
 from dwcp_protocol.messages.rights import (
     ALL_RIGHTS,
+    DELETE_KEY,
     MACHINE_KEY,
     ClientRights,
     exceeds,
@@ -124,6 +127,10 @@ def keys_text(key: bytes, range_end: bytes, quoted: Callable[[bytes], str] = _qu
 def _needs(operation: Operation) -> Iterator[str]:
     for key, range_end, write in intervals_used(operation):
         yield f"to {'write' if write else 'read'} {keys_text(key, range_end)}"
+    if isinstance(operation, DocumentDeleteRequest):
+        yield f"to write {DELETE_KEY!r}, which allows deleting documents"
+    if isinstance(operation, DeviceRevokeRequest):
+        yield "to administer the cluster (`admin`), or to be the client that enrolled the device"
     if isinstance(operation, Command):
         yield f"to write {_quoted(MACHINE_KEY)}, which allows commands"
     yield from _lease_needs(operation)

@@ -66,7 +66,7 @@ def union(sources: Collection[tuple[bytes, Source]], replay: Replay) -> Document
     We stop reading a source at the first error or forgery.
     """
     store = DocumentStore(replay.importer.documents.rules)
-    follow_log(store, replay.importer.frontiers)
+    follow_log(store, replay.importer.follow_documents())
     images = _Images(store, replay)
     # Try the safe ways to get an image first. `compute` comes last because it loads unverified
     # images, and a malicious image could consume unlimited time and memory.

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Literal, Protocol
 
+from dwcp_protocol.crdt.coverage import stamp_of
 from dwcp_protocol.crdt.document import Document
 from dwcp_protocol.crdt.merge3 import merge3
 from dwcp_protocol.crdt.meter import Meter
@@ -45,7 +46,9 @@ After such an error, the last write is shown, and the failure is counted.
 class Candidate:
     """One of the concurrent values.
 
-    `author` is the writer's public key, and `client` is the writer's name.
+    `author` is the writer's public key, and `client` is the writer's name. If the writer is a
+    device of that client, `device` is its name. `time_ms` is the write's timestamp, by the writer's
+    clock, in milliseconds since 1970.
     """
 
     value: Value
@@ -53,6 +56,8 @@ class Candidate:
     operation: bytes
     lamport: int
     client: str = ""
+    device: str = ""
+    time_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -240,9 +245,11 @@ def _conflict(document: Document, path: Path, register: Register) -> Conflict:
     graph = document.graph
     candidates = []
     for number, value in register.ordered():
-        lamport, author, _, name = graph.order(number)
+        lamport, author, dot, name = graph.order(number)
+        client = document.client_of(author)
+        device = document.device_of(author)
         candidates.append(
-            Candidate(plain(value), author, name, lamport, document.client_of(author))
+            Candidate(plain(value), author, name, lamport, client, device, stamp_of(dot))
         )
     replaced = register.base()
     base = None

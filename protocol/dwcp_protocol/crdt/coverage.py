@@ -18,25 +18,28 @@ Raising the floor can lose edits. Suppose that the cluster has *confirmed* an op
 90, that is, told the author that it is safely stored. If an image lacks this operation and raises
 the floor to 100, the operation is ignored forever. To prevent that, the floor rises in two steps:
 
-1. An image *closes* all but the newest AUTHOR_SESSIONS_MAX sessions of an author. Suppose that the
-   highest stamp in the closed sessions is 100. The author's operations with stamps up to 100 are
-   now *late*. The cluster's members still merge late operations, but no longer confirm them.
+1. An image *closes* the old sessions of an author. Suppose that the highest stamp in the closed
+   sessions is 100. The author's operations with stamps up to 100 are now *late*. The cluster's
+   members still merge late operations, but no longer confirm them.
 2. A later image *forgets* the closed sessions and raises the floor to 100. This image needs the
    vote of every member. A member refuses to vote if it has a late operation that the image lacks,
    because that operation may have been confirmed before step 1.
+
+A device runs one program, so all but its newest two sessions are old. Many programs may share a
+client's key. Its sessions stay open for a week, or until it has AUTHOR_SESSIONS_MAX newer ones.
 
 A faulty author that uses a stamp twice can lose its own operations, but not those of other authors.
 """
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 from msgspec import Struct
 
-from dwcp_protocol.messages.constants import AUTHOR_SESSIONS_MAX
-from dwcp_protocol.messages.documents.operations import DOT_BYTES, OperationHeader
+from dwcp_protocol.messages.constants import AUTHOR_SESSIONS_MAX, AUTHOR_SESSIONS_MIN
+from dwcp_protocol.messages.documents.operations import DOT_BYTES, STAMP_MAX, OperationHeader
 from dwcp_protocol.messages.signing import Count
 
 NO_DOT: Final = bytes(DOT_BYTES)
@@ -127,12 +130,16 @@ class Coverage(Struct, frozen=True, array_like=True):
         return session_of(dot) if session_of(dot) in self.sessions else author_of(dot)
 
     def extended(
-        self, dots: Iterable[bytes], retired: Container[bytes] = (), *, forgets: bool = False
+        self,
+        dots: Iterable[bytes],
+        ages_ms_max: Mapping[bytes, int | None],
+        *,
+        forgets: bool = False,
     ) -> Coverage:
         """Return the coverage of the next image, which also contains the operations in `dots`.
 
-        All sessions of `retired` authors are closed. If `forgets` is true, the next image forgets
-        the sessions that are already closed in this image.
+        `ages_ms_max` has the result of `Authors.session_age_ms_max` for each author. If `forgets`
+        is true, the next image forgets the sessions that are already closed in this image.
         """
         sessions = dict(self.sessions)
         floors = dict(self.floors)
@@ -154,7 +161,14 @@ class Coverage(Struct, frozen=True, array_like=True):
                 by_author.setdefault(author, []).append(last)
         closed = {}
         for author, stamps in sorted(by_author.items()):
-            closing = stamps if author in retired else sorted(stamps)[:-AUTHOR_SESSIONS_MAX]
-            if closing:
+            if closing := _closing(sorted(stamps), ages_ms_max.get(author, STAMP_MAX)):
                 closed[author] = max(closing)
         return Coverage(dict(sorted(sessions.items())), dict(sorted(floors.items())), closed)
+
+
+def _closing(stamps: list[int], age_ms_max: int | None) -> list[int]:
+    """Choose from the ascending last stamps of an author's sessions those that are closed."""
+    if age_ms_max is None:
+        return stamps
+    aged = [stamp for stamp in stamps[:-AUTHOR_SESSIONS_MIN] if stamps[-1] - stamp > age_ms_max]
+    return aged + stamps[:-AUTHOR_SESSIONS_MAX]

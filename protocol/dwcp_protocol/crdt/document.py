@@ -51,6 +51,7 @@ from dwcp_protocol.crdt.values import BadValue, Value
 from dwcp_protocol.errors import NotExecuted
 from dwcp_protocol.messages.constants import MAX_HEADS
 from dwcp_protocol.messages.decoders import decoder_of
+from dwcp_protocol.messages.documents.devices import DeviceKeys
 from dwcp_protocol.messages.documents.frontiers import Frontier, image_digest
 from dwcp_protocol.messages.documents.operations import (
     DOT_BYTES,
@@ -81,8 +82,12 @@ class Authors(Protocol):
         """Whether the author may write in this epoch, or None if the epoch is not known yet."""
         ...
 
-    def is_retired(self, document: str, author: bytes, epoch: int) -> bool:
-        """Whether an image of this epoch closes all sessions of the author (see `coverage`)."""
+    def session_age_ms_max(self, document: str, author: bytes, epoch: int) -> int | None:
+        """How long an image of this epoch keeps the author's sessions open (see `coverage`)."""
+        ...
+
+    def device_of(self, document: str, author: bytes) -> DeviceKeys | None:
+        """The document's device if it has had this public key, or else None."""
         ...
 
     def name_of(self, author: bytes) -> str:
@@ -125,6 +130,21 @@ class Received:
     outcome: Outcome
     applied: tuple[bytes, ...] = ()
     reason: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class LastEdit:
+    """Who has edited a document last.
+
+    Attributes:
+        time_ms: The edit's timestamp, by its author's clock, in milliseconds since 1970.
+        client: The author's name, or that of the client that has enrolled the author.
+        device: The author's name if it is a device, or else "".
+    """
+
+    time_ms: int
+    client: str
+    device: str
 
 
 class Dump(Struct, frozen=True, array_like=True):
@@ -562,12 +582,12 @@ class Document:
     # editing
 
     @contextmanager
-    def edit(self, signer: Signer, epoch: int) -> Iterator[Transaction]:
+    def edit(self, signer: Signer, epoch: int, time_ms: int | None = None) -> Iterator[Transaction]:
         """Edit the document. When the block ends, all edits become one signed operation.
 
         The result is stored in `transaction.operation`, which is None if there were no edits. If
         the block raises an exception, the document stays unchanged. Raises OperationRefused if the
-        author may not write in this epoch.
+        author may not write in this epoch. `time_ms` replaces the current time in the timestamp.
         """
         self._may_edit(signer, epoch)
         self._join_heads(signer, epoch)
@@ -576,7 +596,7 @@ class Document:
         try:
             yield transaction
             if transaction._edits:
-                transaction.operation = self._commit(transaction, signer, epoch)
+                transaction.operation = self._commit(transaction, signer, epoch, time_ms)
         except BaseException:
             if transaction.operation is None and not transaction._roll_back():
                 self._rebuild()
@@ -615,9 +635,12 @@ class Document:
             transaction = Transaction(self._state, self.graph, joined)
             self._commit(transaction, signer, epoch)
 
-    def _commit(self, transaction: Transaction, signer: Signer, epoch: int) -> Operation:
-        rules = self.rules
-        body = transaction._body(self.name, signer.public_key, epoch, rules.session, rules.now_ms())
+    def _commit(
+        self, transaction: Transaction, signer: Signer, epoch: int, time_ms: int | None = None
+    ) -> Operation:
+        if time_ms is None:
+            time_ms = self.rules.now_ms()
+        body = transaction._body(self.name, signer.public_key, epoch, self.rules.session, time_ms)
         operation = self.sign(body, signer)
         self._check_size(operation)
         numbers = self._predecessors(body)
@@ -662,7 +685,25 @@ class Document:
 
     def client_of(self, author: bytes) -> str:
         """The name of the client with this public key. Clients from a restored backup count too."""
+        if device := self.rules.authors.device_of(self.name, author):
+            return device.client
         return self.rules.authors.name_of(author) or self.graph.restored_names.get(author, "")
+
+    def device_of(self, author: bytes) -> str:
+        """The name of the device with this public key, or "" if the author is no device."""
+        device = self.rules.authors.device_of(self.name, author)
+        return "" if device is None else device.name
+
+    def last_edit(self) -> LastEdit | None:
+        """Describe the edit with the latest timestamp, or return None if there is no edit."""
+        graph = self.graph
+        candidates = map(graph.links, (*graph.latest_of_all(), *graph.heads))
+        last = max(candidates, key=lambda links: stamp_of(links.dot), default=None)
+        if last is None:
+            return None
+        return LastEdit(
+            stamp_of(last.dot), self.client_of(last.author), self.device_of(last.author)
+        )
 
     def restored_image(self) -> tuple[bytes, bytes]:
         """Return (head hash, image) for restoring this document from a backup into a new cluster.
@@ -674,7 +715,7 @@ class Document:
         scratch = Document(self.name, self.rules)
         scratch.build_image(whole.last, whole.operations)
         scratch.graph.restart(self.client_of)
-        return scratch.heads[0], encode_image(scratch.graph, scratch.state)
+        return scratch.heads[0], encode_image(scratch.graph, scratch.state, {})
 
     def adopt(self, image: bytes | None) -> None:
         """Switch to an image that the cluster has agreed on. The caller must check its digest.
@@ -702,16 +743,13 @@ class Document:
         # If an operation was left out, our image would differ from those of the other members.
         if self.failed:
             raise OperationRefused("internal", "the image would lack an operation that failed")
-        # An image lists the newest sessions of each author. To keep that list from growing forever,
-        # *retire* the authors from which we expect no edits. Their sessions can then be dropped.
         latest = [self.graph.links(number) for number in self.graph.latest_of_all()]
         epoch = max((links.epoch for links in latest), default=0)
-        retired = {
-            author_of(links.dot)
-            for links in latest
-            if self.rules.authors.is_retired(self.name, links.author, epoch)
+        age_ms_max = self.rules.authors.session_age_ms_max
+        ages = {
+            author_of(links.dot): age_ms_max(self.name, links.author, epoch) for links in latest
         }
-        return encode_image(self.graph, self._state, retired, forgets=forgets)
+        return encode_image(self.graph, self._state, ages, forgets=forgets)
 
     @property
     def image(self) -> bytes | None:

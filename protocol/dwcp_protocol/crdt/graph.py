@@ -245,6 +245,11 @@ class Graph:
         """The newest operation in this dot's session, or None. The image's rows are ignored."""
         return self._newest_in.get(session_of(dot))
 
+    @property
+    def recent_session_count(self) -> int:
+        """How many sessions have operations on top of the image."""
+        return len(self._newest_in)
+
     def is_chain(self, session: bytes) -> bool:
         """True if each operation of the session builds on the one that was added before it.
 

@@ -336,6 +336,8 @@ def describe(resolutions: Resolutions, readable: Callable[[str], bool]) -> dict[
                     {
                         "value": candidate.value,
                         "client": candidate.client,
+                        "device": candidate.device,
+                        "timeMs": candidate.time_ms,
                         "author": candidate.author.hex(),
                         "operation": candidate.operation.hex(),
                     }

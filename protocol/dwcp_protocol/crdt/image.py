@@ -20,7 +20,7 @@ the cluster's members agree on the image's digest.
 from __future__ import annotations
 
 from collections import Counter as Tally
-from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -94,14 +94,18 @@ _decode: Callable[[bytes], Image] = canonical_decoder_of(Image)
 
 
 def encode_image(
-    graph: Graph, state: DocumentState, retired: Container[bytes] = (), *, forgets: bool = False
+    graph: Graph,
+    state: DocumentState,
+    ages_ms_max: Mapping[bytes, int | None],
+    *,
+    forgets: bool = False,
 ) -> bytes:
     """Encode the document's current state as the next image.
 
-    `retired` and `forgets` are explained in `Coverage.extended`.
+    `ages_ms_max` and `forgets` are explained in `Coverage.extended`.
     """
     dots = map(graph.dot, range(graph.floor, len(graph)))
-    coverage = graph.coverage.extended(dots, retired, forgets=forgets)
+    coverage = graph.coverage.extended(dots, ages_ms_max, forgets=forgets)
     pruner = _Pruner(graph, coverage)
     root = pruner.image(state.root)
     heads = sorted(graph.heads)[-MAX_HEADS:]

@@ -16,6 +16,7 @@ Limit = Literal[
     "leases",
     "sessions",
     "documents-full",
+    "device-full",
     "documents-busy",
     "too-large",
     "slow-reader",

@@ -591,6 +591,10 @@ COMPRESSION_RATIO_MAX: Final = 16
 """Limits decompression bombs: an image must be decompressed before its digest can be checked."""
 AUTHOR_SESSIONS_MAX: Final = 1024
 """An image tracks this many of an author's newest editing sessions (see crdt/coverage.py)."""
+AUTHOR_SESSIONS_MIN: Final = 2
+"""From cluster version 3 on, it tracks only this many of a device."""
+SESSION_AGE_MS_MAX: Final = 7 * 86_400_000
+"""Of a client, it then also tracks the sessions that ended at most this long before the newest."""
 CONTRIBUTION_MAX: Final = 2**62
 """An image stores a counter as a sum of 64-bit amounts. An amount above this limit is split."""
 FRONTIER_BATCH_MAX: Final = 16
@@ -602,3 +606,15 @@ QUOTA_BYTES_PER_DOCUMENT: Final = 24 * 1024
 
 The number of documents is limited because even an empty document takes 4 KiB.
 """
+
+# --- Devices (store/kv/devices.py) ----------------------------------------------------------------
+
+DEVICE_BATCH_MAX: Final = 64
+"""How many devices one request can enroll or report."""
+DEVICE_DOCUMENTS_MAX: Final = 8
+"""How many documents a device may write.
+
+A member compacts 16 documents at a time, so one hostile device cannot take all those places.
+"""
+DEVICE_KEYS_MAX: Final = 64
+"""How often a device can be enrolled with a new key before its documents must be deleted."""

@@ -19,6 +19,17 @@ from dwcp_protocol.messages.constants import (
     MAX_TXN_OPERATIONS,
     PAGE_BYTES,
 )
+from dwcp_protocol.messages.documents.devices import (
+    DEVICES_VERSION,
+    DeviceEnrollRequest,
+    DeviceListRequest,
+    DeviceRevokeRequest,
+    Devices,
+    DevicesNoted,
+    DevicesSeen,
+    DocumentGetRequest,
+    DocumentInfo,
+)
 from dwcp_protocol.messages.documents.frontiers import (
     FrontierGetRequest,
     FrontierResponse,
@@ -340,6 +351,8 @@ _Read = (
     | FrontierGetRequest
     | DocumentListRequest
     | AuditRead
+    | DocumentGetRequest
+    | DeviceListRequest
 )
 READ_KINDS: Final = frozenset(get_args(_Read))
 KeyOperation = (
@@ -359,15 +372,30 @@ KeyOperation = (
     | DocumentCreateRequest
     | DocumentDeleteRequest
     | AuditWrite
+    | DeviceEnrollRequest
+    | DeviceRevokeRequest
 )
 """Operations that the key-value store executes."""
 MemberOperation = (
-    NetworkReport | FrontierVote | LeaseVote | FailureReport | DiskReport | FrontierVoteBatch
+    NetworkReport
+    | FrontierVote
+    | LeaseVote
+    | FailureReport
+    | DiskReport
+    | FrontierVoteBatch
+    | DevicesSeen
 )
 MEMBER_KINDS: Final = frozenset(get_args(MemberOperation))
 """Operations that only members send. Each has its own envelope and needs no session."""
 Operation = KeyOperation | OpenSession | CloseSession | Command | HandOverRequest | MemberOperation
-ADDED_IN: Final[dict[type, int]] = {FrontierVoteBatch: 2}
+ADDED_IN: Final[dict[type, int]] = {
+    FrontierVoteBatch: 2,
+    DocumentGetRequest: DEVICES_VERSION,
+    DeviceEnrollRequest: DEVICES_VERSION,
+    DeviceRevokeRequest: DEVICES_VERSION,
+    DeviceListRequest: DEVICES_VERSION,
+    DevicesSeen: DEVICES_VERSION,
+}
 """The cluster version that introduced each operation, unless all versions have it."""
 
 
@@ -724,6 +752,9 @@ Result = (
     | Deferred
     | Dropped
     | EnvelopeFailure
+    | DocumentInfo
+    | Devices
+    | DevicesNoted
 )
 
 

@@ -67,6 +67,9 @@ class Reason(StrEnum):
 
     # Documents
     TOO_MANY_DOCUMENTS = "too-many-documents"
+    TOO_MANY_DEVICES = "too-many-devices"
+    NO_DEVICE_RIGHTS = "no-device-rights"
+    DEVICE_EXISTS = "device-exists"
     DUPLICATE_RULE = "duplicate-rule"
     RULES_TOO_LARGE = "rules-too-large"
     RULE_NEEDS_RESOLVER = "rule-needs-resolver"
@@ -180,6 +183,15 @@ SENTENCES: Final[dict[str, str]] = {
     ),
     Reason.COMMAND_REFUSED: "{0}",
     Reason.TOO_MANY_DOCUMENTS: "the quota allows {0} documents: delete some, or raise the quota",
+    Reason.TOO_MANY_DEVICES: "the quota allows {0} devices: revoke some, or raise the quota",
+    Reason.NO_DEVICE_RIGHTS: (
+        "the client {0} cannot enroll devices: use a client with a right such as "
+        "documents/reported/{{device}} in spec.clients"
+    ),
+    Reason.DEVICE_EXISTS: (
+        "the device {0} is enrolled already, with another key or by another client: choose another "
+        "name, or revoke it first"
+    ),
     Reason.DUPLICATE_RULE: "two rules apply to the same documents and path: keep one",
     Reason.RULES_TOO_LARGE: "{0} bytes of rules exceed the limit of {1} bytes: use fewer rules",
     Reason.RULE_NEEDS_RESOLVER: (

@@ -14,6 +14,11 @@ from dwcp_protocol.messages.constants import CLIENT_PREFIXES_MAX
 
 MACHINE_KEY: Final = b"machine/"
 """To send commands to a user-defined state machine, a client needs write access to this key."""
+DELETE_KEY: Final = "delete-documents/"
+"""To delete a document that it may write, a client also needs write access to this key.
+
+This holds from cluster version 3 on. The sites' policy does not limit it.
+"""
 
 Prefixes = Annotated[tuple[str, ...], Meta(max_length=CLIENT_PREFIXES_MAX)]
 

@@ -82,7 +82,9 @@ socket.
 TOO_MANY: Final = "too-many-connections"
 
 Serve = Callable[[FrameSocket, bytes], Awaitable[None]]
-"""A function that serves an authenticated socket. It also receives the client's public key."""
+"""A function that serves an authenticated socket. It also receives the caller's public key."""
+ClientOf = Callable[[bytes], bytes | None]
+"""Maps a device's public key to that of its client, or to None if the device is not enrolled."""
 OnTrace = Callable[[bytes, TraceNote], None]
 """A callback that receives a client's public key and a TraceNote from that client."""
 
@@ -92,13 +94,16 @@ _log = logging.getLogger(__name__)
 _decode_hello: Callable[[bytes], ClientHello] = decoder_of(ClientHello)
 
 
-def check_hello(service: ClientService, hello: ServerHello, frame: bytes) -> bytes:
-    """Verify a client's hello, and return the client's public key. Raises FrameError."""
+def check_hello(
+    service: ClientService, hello: ServerHello, frame: bytes, client_of: ClientOf | None = None
+) -> bytes:
+    """Verify a caller's hello, and return the caller's public key. Raises FrameError."""
     try:
         answer = _decode_hello(frame)
     except msgspec.DecodeError:
         raise FrameError("hello-malformed") from None
-    if not service.is_client(answer.client):
+    is_known = client_of(answer.client) if client_of else service.is_client(answer.client)
+    if not is_known:
         raise FrameError("hello-unknown-client")
     # The signature covers our nonce and our public key. Otherwise a malicious member could replay
     # a client's hello here, and receive that client's replies.
@@ -112,23 +117,27 @@ def _notice(service: ClientService) -> EpochNotice:
     return EpochNotice(service.replies.epoch, service.replies.stamp_ms)
 
 
-async def _authenticate(service: ClientService, socket: FrameSocket, *, traces: bool) -> bytes:
-    """Authenticate the client and return its key. Raises FrameError."""
+async def _authenticate(
+    service: ClientService, socket: FrameSocket, client_of: ClientOf | None, *, traces: bool
+) -> bytes:
+    """Authenticate the caller and return its key. Raises FrameError."""
     nonce = secrets.token_bytes(NONCE_BYTES)
     hello = ServerHello(
         nonce, service.identity, traces, service.replies.epoch, service.replies.stamp_ms
     )
     socket.send(msgspec.msgpack.encode(hello))
-    return check_hello(service, hello, await socket.receive_hello(HELLO_TIMEOUT_S))
+    return check_hello(service, hello, await socket.receive_hello(HELLO_TIMEOUT_S), client_of)
 
 
 class ClientSockets:
     """The WebSockets of one endpoint. `size_max` limits the size of a frame, in bytes."""
 
-    def __init__(self, host: Host, metrics: ReplicaMetrics, count_max: int, size_max: int) -> None:
+    def __init__(
+        self, host: Host, metrics: ReplicaMetrics, limit: ConnectionLimit, size_max: int
+    ) -> None:
         self._host = host
         self._metrics = metrics
-        self.limit = ConnectionLimit(count_max, host.limits)
+        self.limit = limit
         self._size_max = size_max
         self._sockets: set[FrameSocket] = set()
 
@@ -137,25 +146,37 @@ class ClientSockets:
         await asyncio.gather(*[socket.close(WSCloseCode.GOING_AWAY) for socket in self._sockets])
 
     async def accept(
-        self, request: web.Request, serve: Serve, *, traces: bool = False
+        self,
+        request: web.Request,
+        serve: Serve,
+        client_of: ClientOf | None = None,
+        *,
+        traces: bool = False,
     ) -> web.StreamResponse:
-        """Authenticate the client, call `serve`, and close the socket."""
-        converse = partial(self._converse, serve, traces=traces)
+        """Authenticate the caller, call `serve`, and close the socket.
+
+        With `client_of`, the caller is a device. Its connection counts as one of its client's.
+        """
+        converse = partial(self._converse, serve, client_of, traces=traces)
         return await serve_websocket(request, self._size_max, HEARTBEAT_S, converse)
 
-    async def _converse(self, serve: Serve, socket: FrameSocket, *, traces: bool) -> None:
+    async def _converse(
+        self, serve: Serve, client_of: ClientOf | None, socket: FrameSocket, *, traces: bool
+    ) -> None:
         service = self._host.service()
         if service is None:
             return
         self._sockets.add(socket)
         client = None
         try:
-            client = await _authenticate(service, socket, traces=traces)
+            key = await _authenticate(service, socket, client_of, traces=traces)
+            client = key if client_of is None else client_of(key)
+            assert client is not None, "the caller is known"
             if not self.limit.has_room(client, service.shares):
                 raise FrameError(TOO_MANY, WSCloseCode.TRY_AGAIN_LATER)  # noqa: TRY301
             shares = service.shares
             with self.limit.holding(client, shares), self.limit.buffering(socket, client, shares):
-                await serve(socket, client)
+                await serve(socket, key)
         except FrameError as error:
             too_large = error.code == WSCloseCode.MESSAGE_TOO_BIG
             self._metrics.refused(TOO_LARGE[0] if too_large else error.reason, client)
@@ -322,7 +343,8 @@ class ConnectHandler:
         """
         self._listed: Any = SortedDict()
         """The number of connections for each (group, URL). It is sorted to find a group quickly."""
-        self.sockets = ClientSockets(host, metrics, host.limits.connections_max, MAX_ENVELOPE_BYTES)
+        limit = ConnectionLimit(host.limits.connections_max, host.limits)
+        self.sockets = ClientSockets(host, metrics, limit, MAX_ENVELOPE_BYTES)
 
     async def get(self, request: web.Request) -> web.StreamResponse:
         """Serve one connection until it ends."""

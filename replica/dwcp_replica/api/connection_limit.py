@@ -29,7 +29,10 @@ class ConnectionLimit:
     An eighth of `count_max` is reserved for clients that have fewer than FEW_CONNECTIONS open.
     """
 
-    def __init__(self, count_max: int, limits: NodeLimits) -> None:
+    def __init__(
+        self, count_max: int, limits: NodeLimits, site_max: int = SITE_CONNECTIONS_MAX
+    ) -> None:
+        self._site_max = site_max
         self._count_max = count_max
         self._limits = limits
         self._count = 0
@@ -56,7 +59,7 @@ class ConnectionLimit:
                 yield LimitUse.of_site(owner.name, "connections", held, self._site_share(shares))
 
     def _site_share(self, shares: KeyOwners) -> int:
-        return min(SITE_CONNECTIONS_MAX, self._count_max // shares.sites)
+        return min(self._site_max, self._count_max // shares.sites)
 
     @contextmanager
     def holding(self, client: bytes, shares: KeyOwners) -> Iterator[None]:

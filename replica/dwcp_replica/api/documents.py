@@ -1,10 +1,10 @@
 """The HTTP endpoints for shared documents, under /dwcp/v1/docs/.
 
-This module checks permissions and quotas, and passes the work to the thread that handles all
-documents.
+This module checks permissions, and passes the work to the thread that handles all documents.
 
     GET  connect         a client's WebSocket, with the same handshake as in connect.py; the client
                          then syncs the documents that it opens, and asks for receipts
+    GET  device/NAME     the same for a device, which also asks here what the log says
     GET  view/NAME       this replica's version of the document, as JSON
     GET  events/NAME     the same JSON as a server-sent event, whenever the document changes
     GET  conflicts       open and resolved conflicts, with statistics for each resolution strategy
@@ -18,10 +18,9 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from itertools import compress
 from typing import Final
 
 import msgspec
@@ -29,15 +28,14 @@ from aiohttp import WSCloseCode, web
 
 from dwcp_protocol.messages.client_keys import keys_of_client
 from dwcp_protocol.messages.constants import MAX_OPERATION_BYTES, NAME_MAX
+from dwcp_protocol.messages.documents.devices import DeviceAnswer, DeviceQuery
 from dwcp_protocol.messages.documents.gossip import (
     MAY_NOT_READ,
-    OPENED_MAX,
     READ_DENIED,
-    Claim,
     ClientGossip,
     Close,
     Denied,
-    ImageRequest,
+    Follow,
     Open,
     Processed,
     Subscribe,
@@ -48,6 +46,8 @@ from dwcp_protocol.messages.documents.gossip import (
 from dwcp_protocol.messages.documents.operations import SyncMessage
 from dwcp_replica.api.connect import ClientSockets, serve_frames
 from dwcp_replica.api.connection_limit import ConnectionLimit
+from dwcp_replica.api.devices import ConnectedDevices
+from dwcp_replica.api.document_access import ClientAccess, DeviceAccess, DocumentAccess
 from dwcp_replica.api.host import (
     ClientService,
     DocumentsBusyError,
@@ -66,46 +66,155 @@ WRITE_BYTES: Final = 65_536
 TOKEN_MS_MAX: Final = 3_600_000
 KEEP_ALIVE_S: Final = 15.0
 BUSY: Final = "too many requests wait for this replica's documents: try later, or another replica"
-QUOTA: Final = (
-    "the author's edits exceed spec.documents.clientEditsMib: raise the quota, or wait until "
-    "older edits are deleted (keepEditsDays)"
-)
 
 
-class _PermissionsChangedError(Exception):
-    """The connection must be closed, because its client's permissions have changed."""
-
-
-class _FrameSource:
-    """Supplies a connection's outgoing frames, until the client's permissions change.
+class _Conversation:
+    """One connection of a client or a device.
 
     Permissions are checked when a document is opened. If they change later, we close the
-    connection, so that the client has to open its documents again.
+    connection, so that the caller has to open its documents again.
     """
 
-    def __init__(self, documents: DocumentService, client: bytes, link: int) -> None:
+    def __init__(
+        self,
+        documents: DocumentService,
+        socket: FrameSocket,
+        access: DocumentAccess,
+        metrics: ReplicaMetrics,
+        unsent_bytes_max: int,
+    ) -> None:
+        self.on_traffic: Callable[[int], None] = lambda _size_bytes: None
+        """Called with the size of each frame, in either direction."""
         self._documents = documents
-        self._client = client
+        self._socket = socket
+        self._access = access
+        self._metrics = metrics
+        self._unsent_bytes_max = unsent_bytes_max
+        self._opened: set[str] = set()
+        self._has_more = asyncio.Event()
+        self._link = 0
+
+    async def run(self, read: Callable[[Callable[[bytes], None]], Awaitable[None]]) -> None:
+        """Serve the connection until it ends. `read` passes each frame to its argument."""
+        link = self._documents.join(self._access.client, self._has_more.set, self._access.device)
+        if link is None:
+            self._drop()
+            return
         self._link = link
-        self._rights = documents.rights(client)
+        writer = asyncio.create_task(self._write())
+        try:
+            await read(self._take)
+        finally:
+            self._documents.leave(link)
+            writer.cancel()
+            await asyncio.wait((writer,))
 
-    @property
-    def is_outdated(self) -> bool:
-        """True if the client's permissions have changed since it connected."""
-        return self._documents.rights(self._client) != self._rights
+    async def _write(self) -> None:
+        # If the connection is lost, the task that reads from it notices too, and ends it.
+        with suppress(ConnectionError):
+            # While this replica copies the store from other members, it does not know the rights.
+            # We close the connection then too, because the caller may have lost them.
+            while not self._access.is_outdated:
+                self._has_more.clear()
+                if self._send_ready_frames():
+                    await self._socket.drain()
+                else:
+                    await self._has_more.wait()
+            await self._socket.close(WSCloseCode.POLICY_VIOLATION, REVOKED)
 
-    def __call__(self) -> list[bytes]:
-        """The frames that are ready, up to about WRITE_BYTES. Raises _PermissionsChangedError."""
-        # While this replica copies the store from other members, it does not know the permissions.
-        # We close the connection then too, because the client may have lost its permissions.
-        if self.is_outdated:
-            raise _PermissionsChangedError
+    def _send_ready_frames(self) -> bool:
         frames = []
         room_bytes = WRITE_BYTES
         while room_bytes > 0 and (frame := self._documents.next_frame(self._link)) is not None:
             frames.append(frame)
             room_bytes -= len(frame)
-        return frames
+            self.on_traffic(len(frame))
+        if frames:
+            self._socket.send(*frames)
+        return bool(frames)
+
+    def _take(self, frame: bytes) -> None:
+        self.on_traffic(len(frame))
+        if self._access.is_outdated:
+            # Let the writer close the connection. A refusal would make `Doc.synced` fail, although
+            # the client may only have to connect with its new key.
+            self._has_more.set()
+            return
+        try:
+            message = decode_client_gossip(frame)
+        except msgspec.DecodeError as error:
+            self._deny("", "malformed", f"not a message about documents: {error}")
+            return
+        if isinstance(message, DeviceQuery):
+            self._answer(message)
+            return
+        allowed = self._allowed(message)
+        if allowed and not self._documents.receive_from_client(self._link, allowed, len(frame)):
+            self._drop()
+
+    def _answer(self, query: DeviceQuery) -> None:
+        if not self._access.device:
+            self._deny(query.document, "malformed", "only a device may send this message")
+        elif query.document and not self._access.may_read(query.document):
+            self._deny(query.document, READ_DENIED, MAY_NOT_READ)
+        elif answer := self._documents.answer(query):
+            self._documents.note_seen(self._access.device)
+            self._send(answer)
+
+    def _allowed(self, message: ClientGossip) -> ClientGossip | None:
+        """The part of a message that this caller may send. The rest is refused and counted."""
+        if isinstance(message, Processed | Subscribe):
+            return message
+        if isinstance(message, Follow):
+            return Follow(self._access.readable_parts(message.prefixes))
+        name = message.document
+        if not self._access.may_read(name):
+            self._deny(name, READ_DENIED, MAY_NOT_READ)
+            return None
+        if isinstance(message, Open):
+            if len(self._opened) >= self._access.opened_max and name not in self._opened:
+                text = f"a connection can open at most {self._access.opened_max} documents"
+                self._deny(name, "too-many-documents", text)
+                return None
+            self._opened.add(name)
+        elif isinstance(message, Close):
+            self._opened.discard(name)
+        elif isinstance(message, SyncMessage):
+            return self._permitted(message)
+        return message
+
+    def _permitted(self, message: SyncMessage) -> SyncMessage | None:
+        name = message.document
+        if name not in self._opened:
+            self._deny(name, "not-open", "open the document first")
+            return None
+        # Callers may forward each other's edits, so check the rights of each edit's author.
+        authors = {operation.author for operation in message.operations}
+        refused = {author for author in authors if not self._access.may_send(name, author)}
+        if not refused:
+            return message
+        self._deny(name, "permission", "an author lacks the right to write this document")
+        permitted = (
+            operation for operation in message.operations if operation.author not in refused
+        )
+        return msgspec.structs.replace(message, operations=tuple(permitted))
+
+    def _deny(self, document: str, reason: str, message: str) -> None:
+        self._metrics.refused(reason, None)
+        self._send(Denied(document, reason, message[:1000]))
+
+    def _send(self, message: Denied | DeviceAnswer) -> None:
+        # These messages can pile up, so include them in the caller's limit on memory.
+        self._socket.counts_unsent = True
+        frame = encode_gossip(message)
+        self.on_traffic(len(frame))
+        if self._socket.send(frame) > self._unsent_bytes_max:
+            self._socket.abort(FrameError("slow-reader"))
+
+    def _drop(self) -> None:
+        """Abort the connection because of overload. The caller will reconnect and send again."""
+        self._metrics.refused("documents-busy", self._access.client)
+        self._socket.abort()
 
 
 class DocumentsHandler:
@@ -114,13 +223,19 @@ class DocumentsHandler:
     def __init__(self, host: Host, metrics: ReplicaMetrics) -> None:
         self._host = host
         self._metrics = metrics
-        count_max = host.limits.connections_max
-        self.sockets = ClientSockets(host, metrics, count_max, FRAME_BYTES_MAX)
-        self._streams = ConnectionLimit(count_max, host.limits)
+        limits = host.limits
+        for_clients = ConnectionLimit(limits.connections_max, limits)
+        self.sockets = ClientSockets(host, metrics, for_clients, FRAME_BYTES_MAX)
+        devices_max = limits.device_connections_max
+        for_devices = ConnectionLimit(devices_max, limits, site_max=devices_max)
+        self.device_sockets = ClientSockets(host, metrics, for_devices, FRAME_BYTES_MAX)
+        self._devices = ConnectedDevices(host)
+        self._streams = ConnectionLimit(limits.connections_max, limits)
 
     def routes(self, app: web.Application) -> None:
         """Register the routes."""
         app.router.add_get("/dwcp/v1/docs/connect", self.connect)
+        app.router.add_get("/dwcp/v1/docs/device/{name}", self.connect_device)
         app.router.add_get("/dwcp/v1/docs/conflicts", self.conflicts)
         app.router.add_get("/dwcp/v1/docs/conflicts/{name:.+}", self.conflicts_of)
         app.router.add_get("/dwcp/v1/docs/view/{name:.+}", self.view)
@@ -145,109 +260,49 @@ class DocumentsHandler:
         client: bytes,
     ) -> None:
         exempt(request)
-        has_more = asyncio.Event()
-        link = documents.join(client, has_more.set)
-        if link is None:
-            self._drop(request, client, "documents-busy")
-            return
-        opened: set[str] = set()
         later_records = [certified.record for certified in self._host.certified() or ()]
         own_keys = keys_of_client([service.genesis, *later_records], client)
-        frames = _FrameSource(documents, client, link)
+        access = ClientAccess(documents, client, own_keys)
+        unsent_bytes_max = self._host.limits.doc_unsent_bytes_max
+        conversation = _Conversation(documents, socket, access, self._metrics, unsent_bytes_max)
+        await conversation.run(partial(serve_frames, service, socket, client))
 
-        def take(frame: bytes) -> None:
-            if frames.is_outdated:
-                # Let the writer close the connection. A refusal would make `Doc.synced` fail,
-                # although the client may only have to connect with its new key.
-                has_more.set()
-                return
-            try:
-                message = decode_client_gossip(frame)
-            except msgspec.DecodeError as error:
-                self._deny(socket, "", "malformed", f"not a message about documents: {error}")
-                return
-            allowed = self._allowed(documents, client, own_keys, socket, opened, message)
-            if allowed is not None and not documents.receive_from_client(link, allowed, len(frame)):
-                self._drop(request, client, "documents-busy")
+    async def connect_device(self, request: web.Request) -> web.StreamResponse:
+        """Serve one device until it disconnects."""
+        documents = self._documents()
+        if not documents.has_state:  # we would tell the device that it is not enrolled
+            raise not_running(self._host.readiness())
+        name = request.match_info["name"][:NAME_MAX]
 
-        writer = asyncio.create_task(_write(socket, has_more, frames))
-        try:
-            await serve_frames(service, socket, client, take)
-        finally:
-            documents.leave(link)
-            writer.cancel()
-            await asyncio.wait((writer,))
+        def client_of(key: bytes) -> bytes | None:
+            grant = documents.device_grant(name, key)
+            return None if grant is None else grant.client
 
-    def _drop(self, request: web.Request, client: bytes, reason: str) -> None:
-        """Abort a connection because of overload. The client will reconnect and send again."""
-        self._metrics.refused(reason, client)
-        if request.transport is not None:
-            request.transport.abort()
+        serve = partial(self._serve_device, documents, request, name)
+        return await self.device_sockets.accept(request, serve, client_of)
 
-    def _allowed(
+    async def _serve_device(
         self,
         documents: DocumentService,
-        client: bytes,
-        own_keys: set[bytes],
+        request: web.Request,
+        name: str,
         socket: FrameSocket,
-        opened: set[str],
-        message: ClientGossip,
-    ) -> ClientGossip | None:
-        """The part of a message that this client may send. The rest is refused and counted."""
-        if isinstance(message, Processed | Subscribe):
-            return message
-        name = message.document
-        if not documents.allows(client, name, write=False):
-            return self._deny(socket, name, READ_DENIED, MAY_NOT_READ)
-        match message:
-            case Open():
-                if len(opened) >= OPENED_MAX and name not in opened:
-                    text = f"a connection can open at most {OPENED_MAX} documents"
-                    return self._deny(socket, name, "too-many-documents", text)
-                opened.add(name)
-                return message
-            case Close():
-                opened.discard(name)
-                return message
-            case Claim() | ImageRequest():
-                return message
-            case SyncMessage():
-                if name not in opened:
-                    return self._deny(socket, name, "not-open", "open the document first")
-                # Clients may forward each other's edits, so check the permissions of each edit's
-                # author. An author's former key may have been stolen. So we accept an edit signed
-                # with a former key only if the author sends the edit directly. `own_keys` holds the
-                # connected client's current and former keys.
-                authors = (
-                    client if operation.author in own_keys else operation.author
-                    for operation in message.operations
-                )
-                may_write = (documents.allows(author, name, write=True) for author in authors)
-                permitted = tuple(compress(message.operations, may_write))
-                if len(permitted) < len(message.operations):
-                    text = "an author lacks the right to write this document"
-                    self._deny(socket, name, "permission", text)
-                within = documents.within_quota(permitted)
-                if len(within) < len(permitted):
-                    self._deny(socket, name, "documents-full", QUOTA, client)
-                return msgspec.structs.replace(message, operations=within)
+        key: bytes,
+    ) -> None:
+        exempt(request)
+        access = DeviceAccess(documents, name, key)
+        conversation = _Conversation(documents, socket, access, self._metrics, FRAME_BYTES_MAX)
+        conversation.on_traffic = partial(self._devices.charge, name)
 
-    def _deny(
-        self,
-        socket: FrameSocket,
-        document: str,
-        reason: str,
-        message: str,
-        client: bytes | None = None,
-    ) -> ClientGossip | None:
-        """Refuse a message: count the reason and send it to the client."""
-        self._metrics.refused(reason, client)
-        # Unsent refusals use memory, so include them in the client's memory limit.
-        socket.counts_unsent = True
-        unsent_bytes = socket.send(encode_gossip(Denied(document, reason, message[:1000])))
-        if unsent_bytes > self._host.limits.doc_unsent_bytes_max:
-            socket.abort(FrameError("slow-reader"))
-        return None
+        async def read(take: Callable[[bytes], None]) -> None:
+            def on_frame(frame: bytes) -> Awaitable[None] | None:
+                take(frame)
+                return self._devices.pause(name)
+
+            await socket.serve(on_frame)
+
+        with self._devices.holding(socket, access):
+            await conversation.run(read)
 
     # --- requests --------------------------------------------------------------------------------
 
@@ -338,21 +393,6 @@ class DocumentsHandler:
             raise RequestError(401, "token", "the token does not verify for this document")
         trust(request)
         return token.client
-
-
-async def _write(socket: FrameSocket, has_more: asyncio.Event, frames: _FrameSource) -> None:
-    try:
-        while True:
-            while not (ready := frames()):
-                has_more.clear()
-                await has_more.wait()
-            socket.send(*ready)
-            del ready  # free their memory before waiting for a slow client
-            await socket.drain()
-    except _PermissionsChangedError:
-        await socket.close(WSCloseCode.POLICY_VIOLATION, REVOKED)
-    except ConnectionError:
-        return  # the task that reads from this socket notices too, and ends the connection
 
 
 async def _stream_versions(

@@ -9,21 +9,22 @@ A client is identified by its public key.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from typing import Protocol
+from collections.abc import Awaitable, Callable, Iterator
+from typing import NamedTuple, Protocol
 
 from dwcp_protocol.cluster.backup import ResultMarks, Versions, Witness
 from dwcp_protocol.cluster.log import Entry
 from dwcp_protocol.cluster.rekey import KeyRequest, NextKey
 from dwcp_protocol.cluster.switch import AdminOrder
-from dwcp_protocol.crdt import Operation
 from dwcp_protocol.messages.accusation import Accusation
 from dwcp_protocol.messages.chain import EntryHeader
+from dwcp_protocol.messages.documents.devices import DeviceAnswer, DeviceQuery
 from dwcp_protocol.messages.documents.gossip import ClientGossip
 from dwcp_protocol.messages.envelope import Envelope, Rejected
 from dwcp_protocol.messages.epoch_chain import CertifiedRecord
 from dwcp_protocol.messages.query import Query
 from dwcp_protocol.messages.records import EpochRecord, Identity, SignedGenesis
+from dwcp_protocol.messages.rights import ClientRights
 from dwcp_protocol.messages.signing import Verifier
 from dwcp_protocol.messages.sites import SitesOrder
 from dwcp_protocol.messages.status import EvidenceView, HistoryQuery, StatusView
@@ -131,6 +132,13 @@ class DocumentsBusyError(Exception):
     """The caller has too many document requests in the queue, or the replica is stopping."""
 
 
+class DeviceGrant(NamedTuple):
+    """The public key and the rights of the client that has enrolled a device."""
+
+    client: bytes
+    rights: ClientRights
+
+
 class DocumentService(Protocol):
     """A running replica's documents. Every coroutine can raise DocumentsBusyError."""
 
@@ -138,16 +146,39 @@ class DocumentService(Protocol):
         """True if a client's current role lets it read or write a document."""
         ...
 
-    def within_quota(self, operations: Sequence[Operation]) -> tuple[Operation, ...]:
-        """The operations that fit their authors' quotas."""
+    def may_edit(self, author: bytes, document: str) -> bool:
+        """True if this is the current key of a client or a device that may write the document."""
         ...
 
-    def rights(self, client: bytes) -> bytes | None:
-        """The client's current permissions, encoded. None while the state is unavailable."""
+    def rights(self, client: bytes) -> ClientRights | None:
+        """The client's current permissions. None while the state is unavailable."""
         ...
 
-    def join(self, client: bytes, wake: Callable[[], None]) -> int | None:
-        """Register a client's connection. `wake` is called whenever there is a frame to send.
+    @property
+    def has_state(self) -> bool:
+        """False during a state transfer, when this member cannot tell who has which rights."""
+        ...
+
+    def device_grant(self, device: str, key: bytes) -> DeviceGrant | None:
+        """Return None unless a current client has enrolled the device with this key."""
+        ...
+
+    def had_key(self, device: str, key: bytes, document: str) -> bool:
+        """True if the document belongs to this device, and the device has had this key."""
+        ...
+
+    def note_seen(self, device: str) -> None:
+        """Note that a device is connected, and may need its documents."""
+        ...
+
+    def answer(self, query: DeviceQuery) -> DeviceAnswer | None:
+        """Sign what the log says. The caller checks the rights. None during a state transfer."""
+        ...
+
+    def join(self, client: bytes, wake: Callable[[], None], device: str = "") -> int | None:
+        """Register a connection of a client, or of its device.
+
+        `wake` is called whenever there is a frame to send.
 
         Returns a *link*: a number that identifies the connection in later calls. Returns None if
         the client's queue is full.

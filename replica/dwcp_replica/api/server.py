@@ -77,7 +77,12 @@ class ApiServer:
         app.router.add_get("/dwcp/v1/connect", self._connect.get)
         self._documents = DocumentsHandler(host, metrics)
         self._documents.routes(app)
-        self.connection_limits = (self._connect.sockets.limit, self._documents.sockets.limit)
+        self._sockets = (
+            self._connect.sockets,
+            self._documents.sockets,
+            self._documents.device_sockets,
+        )
+        self.connection_limits = tuple(sockets.limit for sockets in self._sockets)
         app.router.add_route("*", "/v3/{path:.*}", problems.etcd_path)
         metrics_app = web.Application()
         metrics_app.router.add_get("/metrics", observe.metrics)
@@ -112,7 +117,7 @@ class ApiServer:
 
     async def disconnect_clients(self) -> None:
         """Close every client's connection."""
-        await asyncio.gather(self._connect.sockets.close(), self._documents.sockets.close())
+        await asyncio.gather(*(sockets.close() for sockets in self._sockets))
 
     async def close(self) -> None:
         """Close every connection and stop listening."""

@@ -34,6 +34,8 @@ IDLE_S_PER_MIB: Final = 10.0
 
 The wait is at least IDLE_S. A large document waits longer, because compacting it costs more.
 """
+DEVICE_SESSIONS_MAX: Final = 8
+"""Compact a device's document after this many runs, because each adds a session to the image."""
 STALLED_ROUNDS: Final = 4
 """After this many rounds without agreement, a member proposes half as many operations."""
 
@@ -73,7 +75,7 @@ def due(
     # crdt/coverage.py). Its author must wait until the operation appears in an image. So make
     # the next image soon.
     is_awaited = bool(graph.coverage.closed and graph.late())
-    is_urgent = is_large or is_needed or is_finished or is_awaited
+    is_urgent = is_large or is_needed or is_finished or is_awaited or _has_many_runs(document)
     count = durable if is_urgent else min(old, durable)
     operations = count - graph.floor  # those below the floor are in the image already
     # If a bug kept us from merging an operation, our image could differ from other members' images.
@@ -87,6 +89,13 @@ def due(
     # memory: they may have refused the newest operations, and can agree only on older ones.
     halvings = rounds // STALLED_ROUNDS % max(1, operations.bit_length())
     return Due(count, operations >> halvings)
+
+
+def _has_many_runs(document: Document) -> bool:
+    graph = document.graph
+    if graph.recent_session_count <= DEVICE_SESSIONS_MAX:
+        return False
+    return any(document.device_of(graph.links(head).author) for head in graph.heads)
 
 
 def proposal(document: Document, due_now: Due) -> tuple[bytes, ...]:

@@ -23,7 +23,7 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from dwcp_protocol.cluster.gossip import (
     Digests,
@@ -38,6 +38,7 @@ from dwcp_protocol.crdt.replication.exchanges import DocumentUpdate, Exchanges, 
 from dwcp_protocol.crdt.replication.image_transfer import Images
 from dwcp_protocol.messages.documents.gossip import (
     Claim,
+    Created,
     Denied,
     Heads,
     ImagePart,
@@ -63,8 +64,24 @@ An overloaded member lacks many operations that wait in its own queue. Fetching 
 would add to the overload.
 """
 
+
+class _ImageAnswer(NamedTuple):
+    """Stands in the queue for a part of an image. The part is cut out only when it is sent."""
+
+    request: ImageRequest
+
+
 Control = (
-    RootDigest | Digests | Versions | ImageRequest | ImagePart | Claim | Receipts | Denied | Heads
+    RootDigest
+    | Digests
+    | Versions
+    | ImageRequest
+    | _ImageAnswer
+    | Claim
+    | Receipts
+    | Denied
+    | Heads
+    | Created
 )
 _Candidate = TypeVar("_Candidate", Link, str)
 
@@ -88,6 +105,9 @@ class Gossip:
         self._wake = wake
         self._control: dict[Link, deque[Control]] = {}
         self._open: dict[str, OrderedDict[Link, None]] = {}
+        self._opened_by: dict[Link, set[str]] = {}
+        self._followed: dict[Link, tuple[str, ...]] = {}
+        self._members: dict[Link, None] = {}
         self._next_round_ms = 0
         self._is_source_for: set[Link] = set()
         self._recent = RecentChanges(store)
@@ -112,6 +132,7 @@ class Gossip:
         self.exchanges.add(link)
         self._control[link] = deque(maxlen=CONTROL_MAX)
         if link < CLIENTS:
+            self._members[link] = None
             self.send_control(link, Digests(self.partitions.digests()))
 
     def disconnect(self, link: Link) -> None:
@@ -122,17 +143,27 @@ class Gossip:
             self.exchanges.forget(link)
         self._control.pop(link, None)
         self._is_source_for.discard(link)
-        for name in [name for name, links in self._open.items() if link in links]:
+        self._members.pop(link, None)
+        self._followed.pop(link, None)
+        for name in self._opened_by.pop(link, ()):
             self.close(link, name)
+
+    def follow(self, link: Link, prefixes: tuple[str, ...]) -> None:
+        """Tell a client from now on when a document with one of these prefixes is created."""
+        self._followed[link] = prefixes
+        if prefixes:
+            self.send_control(link, Created())  # it may have missed one since it asked the log
 
     def open(self, link: Link, name: str) -> None:
         """Subscribe a client to a document's operations."""
         self._open.setdefault(name, OrderedDict())[link] = None
+        self._opened_by.setdefault(link, set()).add(name)
         self.exchanges.begin(link, name)
 
     def close(self, link: Link, name: str) -> None:
         """End a client's subscription to a document."""
         self.exchanges.end(link, name)
+        self._opened_by.get(link, set()).discard(name)
         links = self._open.get(name, OrderedDict())
         links.pop(link, None)
         if not links:
@@ -142,8 +173,12 @@ class Gossip:
         """Create or delete a document (DocumentStore.reset), and tell the clients that use it."""
         self.store.reset(name, incarnation)
         self.partitions.remove(name)
-        self.exchanges.reset(name)
+        for link in (*self._members, *self.opened(name)):
+            self.exchanges.end(link, name)
         self.exchanges.announce(name, self.opened(name))
+        for link, prefixes in self._followed.items():
+            if incarnation and name.startswith(prefixes) and Created() not in self._control[link]:
+                self.send_control(link, Created())
 
     def opened(self, name: str) -> list[Link]:
         """The clients that have opened a document."""
@@ -182,7 +217,7 @@ class Gossip:
             case Processed():
                 self.exchanges.processed(link, message)
             case ImageRequest():
-                self._send_image_part(link, message)
+                self.send_control(link, _ImageAnswer(message))
             case ImagePart():
                 self._on_image(link, message)
         return DocumentUpdate("")
@@ -233,7 +268,10 @@ class Gossip:
         """Return the next frame for a link, or None."""
         control = self._control.get(link)
         if control:
-            return encode_gossip(control.popleft())
+            message = control.popleft()
+            if isinstance(message, _ImageAnswer):
+                return encode_gossip(self.images.part(message.request))
+            return encode_gossip(message)
         return self.exchanges.next_frame(link, now_ms)
 
     def members(self) -> list[Link]:
@@ -242,7 +280,7 @@ class Gossip:
 
     def sources(self) -> list[Link]:
         """Like `members`, plus any removed members that are still handing over their documents."""
-        return [link for link in self.exchanges.links if link < CLIENTS]
+        return list(self._members)
 
     def renewed(self, name: str) -> None:
         """Update the digest of a document that was loaded or compacted, and tell its clients."""
@@ -288,15 +326,6 @@ class Gossip:
         if control is not None:
             control.append(message)
             self._wake(link)
-
-    def _send_image_part(self, link: Link, ask: ImageRequest) -> None:
-        """Send a piece of a document's image.
-
-        If a piece is already queued for this link, the request is ignored.
-        """
-        control = self._control.get(link)
-        if control is not None and not any(isinstance(queued, ImagePart) for queued in control):
-            self.send_control(link, self.images.part(ask))
 
     def _compare(self, link: Link, message: Digests) -> None:
         pairs = zip(self.partitions.digests(), message.parts, strict=True)

@@ -1,13 +1,14 @@
 """Keeps shared documents from using up a member's memory and disk.
 
-A member checks each incoming operation against two limits. Each client has its own quota. In
-addition, all documents together have a memory budget, called the *share*.
+A member checks each incoming operation against two limits. All documents together have a memory
+budget, called the *share*. In addition, a device may let each of its documents grow only to a small
+*part* of the share.
 
 An operation that exceeds a limit is refused temporarily, and the sender retries until there is
 room. The member must not declare the operation invalid: another member may have room for it, and
 all members must agree on which operations are valid.
 
-How much of the share may be used depends on the operation:
+How much of either limit may be used depends on the operation:
 
 - Operations from clients are accepted up to 100%.
 - Operations from other members are accepted up to 125%. Two members may both reach 100% with
@@ -17,7 +18,6 @@ How much of the share may be used depends on the operation:
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Final
 
@@ -25,8 +25,10 @@ import msgspec
 
 from dwcp_protocol.cluster.volume import MIB, documents_file_bytes
 from dwcp_protocol.crdt import BadValue, Document, DocumentStore, Operation, document_of
+from dwcp_protocol.crdt.authors import EpochAuthors
 from dwcp_protocol.crdt.document import OPERATION_BYTES
 from dwcp_protocol.crdt.document_state import without_undone_discards
+from dwcp_protocol.crdt.image import content_bytes
 from dwcp_protocol.crdt.meter import OverBudget, decode_metered
 from dwcp_protocol.messages.documents.operations import (
     Add,
@@ -37,7 +39,6 @@ from dwcp_protocol.messages.documents.operations import (
     Remove,
 )
 from dwcp_protocol.messages.status import LimitUse
-from dwcp_replica.store.kv.keystore import KeyStore
 
 SHARE_BYTES_MAX: Final = 256 * MIB
 """The upper limit for the share. It is needed because members hold all documents in memory."""
@@ -48,8 +49,10 @@ The removal builds on these operations, so refusing them would block the removal
 """
 FROM_MEMBERS: Final = 1.25
 REMOVALS: Final = 1.5
-CLIENTS_REPORTED_MAX: Final = 8
-"""Only the clients with the most edits are reported, because a status has a size limit."""
+PARTS: Final = 128
+PART_BYTES_MIN: Final = 65_536
+GROWTH_MAX: Final = 512
+"""No operation takes more memory than this many times its size. Nested maps come closest."""
 FULL: Final = (
     "the documents' share of the quota is full: wait for the members to compact old edits. "
     "If it stays full, edit less often, remove content, or raise spec.quota"
@@ -65,73 +68,69 @@ def share_bytes(quota_bytes: int) -> int:
 
 
 class Quotas:
-    """Tracks the total size of all documents, and the size of each client's uncompacted operations.
+    """Tracks the total size of all documents.
 
-    Only the thread that merges documents may update the totals. Any thread may call `within`,
-    `usage` and `uses`. Some methods ignore a parameter that only the subclass `SiteQuotas` needs.
+    Only the thread that merges documents may update the total. Any thread may call `usage` and
+    `uses`. Some methods ignore a parameter that only the subclass `SiteQuotas` needs.
     """
 
     refusal = FULL
     """The error message for an operation that `fitting` has rejected."""
 
-    def __init__(self, store: DocumentStore) -> None:
+    def __init__(self, store: DocumentStore, authors: EpochAuthors) -> None:
         self._store = store
-        self._name_of = store.rules.authors.name_of
-        self._documents: dict[str, Counter[str]] = {}
-        self._clients: Counter[str] = Counter()
+        self._authors = authors
         self._sizes: dict[str, int] = {}
-        self._version: bytes | None = None
-        self.bytes_max = 0
-        """The current quota of a client; 0 for no limit."""
         self.used_bytes = 0
         self.share_bytes = SHARE_BYTES_MAX
         for document in store:
-            self.renew(document)
+            self.measure(document)
 
-    def add(self, document: str, operation: Operation) -> None:
-        """Charge a stored operation to its client.
+    @property
+    def part_bytes(self) -> int:
+        """How large a device may make one of its documents."""
+        return max(PART_BYTES_MIN, self.share_bytes // PARTS)
 
-        Usage is tracked by client name, so a client cannot reset it by changing its signing key.
-        """
-        client = self._name_of(operation.author)
-        self._documents.setdefault(document, Counter())[client] += len(operation.body)
-        self._clients[client] += len(operation.body)
+    @property
+    def device_refusal(self) -> str:
+        """The error message for an operation that `within_part` has rejected."""
+        return (
+            f"a device's document may take {self.part_bytes // 1024} KiB of memory: wait for the "
+            "members to compact old edits. If it stays full, discard the unsent edits, and remove "
+            "content"
+        )
 
     def measure(self, document: Document) -> None:
         """Note the current size of a stored document."""
         self.used_bytes += document.size_bytes - self._sizes.get(document.name, 0)
         self._sizes[document.name] = document.size_bytes
 
-    def renew(self, document: Document) -> None:
-        """Count a document again, after a compaction or after it was read from disk."""
-        self.measure(document)
-        self._clients -= self._documents.pop(document.name, Counter())
-        for operation in document.operations():
-            self.add(document.name, operation)
+    def note_device(self, document: Document) -> None:
+        """Note that a document's device has become known."""
 
     def remove(self, name: str) -> None:
         """Stop counting a deleted document."""
         self.used_bytes -= self._sizes.pop(name, 0)
-        self._clients -= self._documents.pop(name, Counter())
-
-    def used(self, author: bytes) -> int:
-        """How many bytes of its quota a client has used. `author` is the client's public key."""
-        return self._clients[self._name_of(author)]
 
     def usage(self, member: bytes) -> tuple[int, int]:  # noqa: ARG002
         """The used bytes and the allowed bytes of the share."""
         return self.used_bytes, self.share_bytes
 
     def uses(self) -> Iterator[LimitUse]:
-        """The use of the share, and of the fullest quotas of clients."""
+        """The use of the share."""
         yield LimitUse("document-bytes", self.used_bytes, self.share_bytes)
-        if self.bytes_max:
-            # Copy the counter, because the thread that merges documents may change it.
-            for client, used_bytes in self._clients.copy().most_common(CLIENTS_REPORTED_MAX):
-                yield LimitUse("edit-bytes", used_bytes, self.bytes_max, f"client/{client}")
 
-    def fullness(self, document: str) -> float:  # noqa: ARG002
-        """The fraction of the share that is in use."""
+    def fullness(self, document: str) -> float:
+        """The fraction that is in use of the fullest limit that applies to this document."""
+        if document not in self._authors.devices:
+            return self._share_used(document)
+        return max(self._share_used(document), self._sizes.get(document, 0) / self.part_bytes)
+
+    def has_room(self, document: str) -> bool:
+        """True if the share has room for another whole part."""
+        return self._share_used(document) + 1 / PARTS < 1
+
+    def _share_used(self, document: str) -> float:  # noqa: ARG002
         return self.used_bytes / self.share_bytes
 
     def by_urgency(self, documents: Sequence[Document]) -> list[Document]:
@@ -179,26 +178,31 @@ class Quotas:
                 limit = max(limit, BEFORE_REMOVAL)
         return limits[::-1]
 
-    def within(self, operations: Sequence[Operation]) -> tuple[Operation, ...]:
-        """The operations that fit their authors' quotas."""
-        bytes_max = self.bytes_max
-        if not bytes_max:
-            return tuple(operations)
-        added: Counter[str] = Counter()
+    def within_part(
+        self, document: Document, operations: Sequence[Operation], *, from_member: bool
+    ) -> Sequence[Operation]:
+        """Leave out the operations with which a device would exceed its part."""
+        if document.name not in self._authors.devices:
+            return operations
+        used_bytes = document.size_bytes
+        # Decoding is slow, and most operations fit whatever they contain.
+        bytes_max = sum(OPERATION_BYTES + GROWTH_MAX * len(edit.body) for edit in operations)
+        if used_bytes + bytes_max <= self.part_bytes:
+            return operations
+        limits = self._limits(operations, from_member=from_member)
         kept = []
-        for operation in operations:
-            client = self._name_of(operation.author)
-            size = len(operation.body)
-            if self._clients[client] + added[client] + size <= bytes_max:
-                added[client] += size
+        for operation, limit in zip(operations, limits, strict=True):
+            after_bytes = used_bytes + memory_bytes(operation)
+            is_device = self._authors.device_of(document.name, operation.author) is not None
+            if after_bytes <= limit * self.part_bytes or not is_device:
+                used_bytes = after_bytes
                 kept.append(operation)
-        return tuple(kept)
+        return kept
 
-    def follow(self, keys: KeyStore | None) -> None:
-        """Read the clients' quota from the cluster's settings. Call this on the main loop."""
-        if keys is not None and keys.strategies.version != self._version:
-            self._version = keys.strategies.version
-            self.bytes_max = keys.strategies.settings.author_bytes
+
+def memory_bytes(operation: Operation) -> int:
+    """How much an untrusted operation adds to `Document.size_bytes`."""
+    return OPERATION_BYTES + 2 * len(operation.body) + content_bytes(edits_of(operation))
 
 
 def edits_of(operation: Operation) -> Sequence[Edit]:

@@ -21,16 +21,16 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import chain, zip_longest
 from typing import Final
 
 from dwcp_protocol.crdt import Document, DocumentStore, Operation, document_of
 from dwcp_protocol.crdt.authors import EpochAuthors
-from dwcp_protocol.crdt.document import DOCUMENT_BYTES, OPERATION_BYTES
-from dwcp_protocol.crdt.image import bytes_by_payer, content_bytes
+from dwcp_protocol.crdt.document import DOCUMENT_BYTES
+from dwcp_protocol.crdt.image import bytes_by_payer
 from dwcp_protocol.messages.status import LimitUse
-from dwcp_replica.documents.quotas import REMOVALS, Quotas, edits_of
-from dwcp_replica.store.kv.keystore import KeyStore
+from dwcp_replica.documents.quotas import REMOVALS, Quotas, memory_bytes
 
 _KEPT_BYTES: Final = 512
 """An extra charge per operation.
@@ -69,10 +69,9 @@ class SiteQuotas(Quotas):
     )
 
     def __init__(self, store: DocumentStore, authors: EpochAuthors) -> None:
-        self._authors = authors
         self._bills: dict[str, _Bill] = {}
         self.by_site: Counter[str] = Counter()
-        super().__init__(store)
+        super().__init__(store, authors)
 
     @property
     def site_bytes(self) -> int:
@@ -99,12 +98,15 @@ class SiteQuotas(Quotas):
         assert self._authors.policy is not None, "a cluster never loses its policy"
         return int(self._authors.policy.size * REMOVALS * self.site_bytes)
 
-    def follow(self, keys: KeyStore | None) -> None:
-        """Do nothing. The base class reads the per-client quota here, but sites do not use it."""
+    def note_device(self, document: Document) -> None:
+        """Charge the device's site for the edits that we had loaded before we knew the device."""
+        if document.name in self._bills:
+            self._start_again(self._bills[document.name], document)
+            self.measure(document)
 
     def usage(self, member: bytes) -> tuple[int, int]:
         """The used bytes and the allowed bytes of this member's site."""
-        return self.by_site[self._payer(member)], self.site_bytes
+        return self.by_site[self._authors.site_of(member) or _NOBODY], self.site_bytes
 
     def uses(self) -> Iterator[LimitUse]:
         """The use of each site's share."""
@@ -113,7 +115,7 @@ class SiteQuotas(Quotas):
             used_bytes = self.by_site[site.name]
             yield LimitUse.of_site(site.name, "document-bytes", used_bytes, self.site_bytes)
 
-    def fullness(self, document: str) -> float:
+    def _share_used(self, document: str) -> float:
         """Among the sites that pay for this document, return the highest usage/share ratio."""
         sites = self._bills.get(document, _Bill()).total
         return max((self.by_site[site] for site in sites if site), default=0) / self.site_bytes
@@ -138,12 +140,12 @@ class SiteQuotas(Quotas):
         paid: set[tuple[str, str]] = set()
         limits: list[float] = []
         for at, operation in enumerate(operations):
-            site = self._authors.site_of(operation.author)
             name = document_of(operation)
+            site = self._authors.site_of_author(name or "", operation.author)
             # Drop an operation from an unknown author. If we kept it, no site would pay for it.
             if site is None or name is None:
                 continue
-            is_vouched = self._authors.vouches(sender, operation.author)
+            is_vouched = self._authors.vouches(sender, site)
             if not (is_vouched or self._authors.site_may_write(site, name)):
                 continue
             bill = self._bills.get(name) or _Bill()
@@ -184,7 +186,7 @@ class SiteQuotas(Quotas):
         if bill.generation != document.generation:
             self._start_again(bill, document)
         for operation in document.operations(range(bill.count, len(document.graph))):
-            site = self._payer(operation.author)
+            site = self._payer(document.name, operation.author)
             size_bytes = _cost_bytes(operation)
             bill.operations[site] += size_bytes
             self._charge(bill, site, size_bytes)
@@ -196,7 +198,7 @@ class SiteQuotas(Quotas):
             site, size_bytes = bill.held.pop(name)
             self._charge(bill, site, -size_bytes)
         for name in held.names() - bill.held.keys():
-            bill.held[name] = self._payer(held[name].author), _cost_bytes(held[name])
+            bill.held[name] = self._payer(document.name, held[name].author), _cost_bytes(held[name])
             self._charge(bill, *bill.held[name])
 
     def _start_again(self, bill: _Bill, document: Document) -> None:
@@ -208,7 +210,8 @@ class SiteQuotas(Quotas):
         bill.operations.clear()
         bill.held.clear()
         if document.image is not None:
-            for site, size_bytes in bytes_by_payer(document.image, self._payer).items():
+            payer_of = partial(self._payer, document.name)
+            for site, size_bytes in bytes_by_payer(document.image, payer_of).items():
                 self._charge(bill, site, size_bytes)
 
     def _charge(self, bill: _Bill, site: str, size_bytes: int) -> None:
@@ -219,10 +222,9 @@ class SiteQuotas(Quotas):
         bill.total[site] += size_bytes
         self.by_site[site] += size_bytes
 
-    def _payer(self, key: bytes) -> str:
-        return self._authors.site_of(key) or _NOBODY
+    def _payer(self, document: str, author: bytes) -> str:
+        return self._authors.site_of_author(document, author) or _NOBODY
 
 
 def _cost_bytes(operation: Operation) -> int:
-    body_bytes = 2 * len(operation.body) + content_bytes(edits_of(operation))
-    return OPERATION_BYTES + _KEPT_BYTES + body_bytes
+    return memory_bytes(operation) + _KEPT_BYTES

@@ -140,7 +140,7 @@ def _import_backup(
     with closing(DocumentFile(directory.documents_path)) as file:
         for name, image in importer.images.items():
             incarnation = importer.documents.store.find(name).incarnation
-            file.replace(Dump(name, image, (), (), incarnation))
+            file.replace_all([Dump(name, image, (), (), incarnation)])
     # Write the marker last. If we crash before this point, the next start repeats the restore.
     replace_file(directory.path / DONE, msgspec.json.encode(origin))
     extra = {"index": origin.index, "revision": origin.revision, "records": importer.count}

@@ -19,6 +19,9 @@ The first byte of a record key tells the kind of record. Bytes are shown in hex.
     17    01, archive id              an `Archive` of the audit trail (kv/archives.py)
     17    02, archive id              the next, uncommitted version of that `Archive`
     18    (nothing)                   the settings for shared documents
+    18    01, device name             `StoredDevice` (kv/devices.py)
+    18    02, document name           `DeviceKeys`: the device that owns the document
+    18    03                          the number of devices that each owner has
     19    (nothing)                   `Registry`: counters of documents (kv/frontiers.py)
     19    document name               `Frontier`: identifies the document's snapshot
     1a    member's public key         `Votes`: the member's votes for new document snapshots
@@ -83,6 +86,9 @@ The flag does not collide with the ATTACHED records, whose record keys continue 
 ARCHIVE: Final = b"\x17\x01"
 PREPARED: Final = b"\x17\x02"
 STRATEGIES: Final = b"\x18"
+DEVICE: Final = b"\x18\x01"
+DEVICE_KEYS: Final = b"\x18\x02"
+DEVICE_COUNTS: Final = b"\x18\x03"
 FRONTIER: Final = b"\x19"
 VOTES: Final = b"\x1a"
 PENDING: Final = b"\x1b"

@@ -1,9 +1,9 @@
 """Operations that members themselves put into the log: reports and votes.
 
-Members report on their network, their disks, and exceptions that occur while they execute the log.
-They also vote on when leases expire and when shared documents are compacted. Reports and votes go
-through the log, so that all members reach the same decisions from them. This module checks each
-operation, and passes it to the responsible part of the store.
+Members report on their network, their disks, the devices that they see, and exceptions that occur
+while they execute the log. They also vote on when leases expire and when shared documents are
+compacted. Reports and votes go through the log, so that all members reach the same decisions from
+them. This module checks each operation, and passes it to the responsible part of the store.
 
 A member wraps each operation in a separate envelope, with all session fields set to 0. The
 consensus protocol treats the envelope like any client request. So if the leader ignores the
@@ -19,6 +19,7 @@ import msgspec
 
 from dwcp_protocol.cluster.log import Batch
 from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.documents.devices import DevicesSeen
 from dwcp_protocol.messages.documents.frontiers import FrontierVote, FrontierVoteBatch
 from dwcp_protocol.messages.envelope import (
     Envelope,
@@ -69,6 +70,7 @@ class MemberOperations:
             FailureReport: failed.stale,
             FrontierVote: keys.frontiers.stale,
             FrontierVoteBatch: keys.frontiers.stale,
+            DevicesSeen: keys.devices.stale,
             DiskReport: keys.disks.stale,
             NetworkReport: modes.stale,
         }
@@ -109,6 +111,8 @@ class MemberOperations:
             return self._failed.take(member, operation, record)
         if isinstance(operation, FrontierVote | FrontierVoteBatch):
             return self._keys.frontiers.vote(member, operation, record)
+        if isinstance(operation, DevicesSeen):
+            return self._keys.note_devices(operation)
         if isinstance(operation, DiskReport):
             return self._keys.disks.take(member, operation, record, now_ms, self._keys.keys.head)
         assert isinstance(operation, NetworkReport), "there is no other kind"

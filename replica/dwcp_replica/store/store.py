@@ -472,6 +472,7 @@ class Store:
         self._clock = StoreClock()
         self._recent_work = RecentWork()
         self._keys = KeyStore(self.storage, self._limits.keys)
+        self._keys.clock = self._clock
         self.trail: Trail = Trail(self._keys)
         self._has_garbage = self._keys.keys.has_garbage or self._keys.keys.records.has_work
         self.modes: ModeTable = ModeTable(self._first_record, self.storage)
@@ -489,6 +490,7 @@ class Store:
                 )
             self.applied_index = root.applied_index
             self._clock = StoreClock(root.stamp_ms, root.start_ms, root.wall_ms)
+            self._keys.clock = self._clock
             self._keys.leases.set_time(self._clock.stamp_ms)  # reads may come before the next entry
             self._recent_work = RecentWork(root.spent)
             self._sessions.load(self.storage, root.next_session, root.sessions_known_from_ms)

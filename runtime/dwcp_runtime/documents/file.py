@@ -61,14 +61,10 @@ _NO_SPACE: Final = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_WRITE, sqlite3.SQL
 
 @dataclass(frozen=True, slots=True)
 class Loaded:
-    """A file's contents.
-
-    `damaged` is the number of skipped rows. `waiting` has the hashes of the outbox's operations.
-    """
+    """A file's contents. `damaged` is the number of skipped rows."""
 
     store: DocumentStore
     damaged: int
-    waiting: frozenset[bytes]
 
 
 class DocumentFile:
@@ -89,7 +85,7 @@ class DocumentFile:
 
     def _connect(self) -> None:
         self._is_synced = True
-        with ExitStack() as on_failure, _as_file_errors(self.path):
+        with ExitStack() as on_failure, as_file_errors(self.path):
             self._db = sqlite3.connect(self.path, isolation_level=None, check_same_thread=False)
             on_failure.callback(self._db.close)
             self._db.execute("PRAGMA fullfsync=ON")  # for macOS, see system.sync_file
@@ -104,7 +100,7 @@ class DocumentFile:
 
     def check_schema(self) -> None:
         """Raise DocumentFileError if a query could run code from the file, which may never end."""
-        with _as_file_errors(self.path):
+        with as_file_errors(self.path):
             rows = self._db.execute("SELECT type, rootpage FROM sqlite_master").fetchall()
         if not all(kind in ("table", "index") and page for kind, page in rows):
             raise DocumentFileError(f"{self.path} has a view, a trigger or a virtual table")
@@ -113,14 +109,13 @@ class DocumentFile:
         """Read all documents. Raises DocumentFileError."""
         store = DocumentStore(rules)
         damaged = 0
-        with _as_file_errors(self.path):
+        with as_file_errors(self.path):
             rows = self._db.execute("SELECT name, image, incarnation, crc FROM documents")
             heads = {row[0]: row for row in rows}
             names = [row[0] for row in self._db.execute("SELECT DISTINCT name FROM operations")]
             for name in sorted({*names, *heads}):
                 damaged += self._load_one(store, rules, name, heads.get(name))
-            hashes = self._db.execute("SELECT hash FROM waiting").fetchall()
-        return Loaded(store, damaged, frozenset(row[0] for row in hashes))
+        return Loaded(store, damaged)
 
     def dumps(self) -> Iterator[Dump]:
         """Yield each document's rows, unchecked, for a recovery. Raises DocumentFileError.
@@ -129,7 +124,7 @@ class DocumentFile:
         ends at the first damaged page, so each way can find rows that the other misses.
         """
         yield from self._scan_operations()
-        with _as_file_errors(self.path):
+        with as_file_errors(self.path):
             images = dict(self._db.execute("SELECT name, image FROM documents"))
             names = [row[0] for row in self._db.execute("SELECT DISTINCT name FROM operations")]
             for name in dict.fromkeys((*images, *names)):
@@ -148,15 +143,15 @@ class DocumentFile:
 
     def is_consistent(self) -> bool:
         """True if SQLite finds no damage, also in the indexes. Raises DocumentFileError."""
-        with _as_file_errors(self.path):
+        with as_file_errors(self.path):
             return self._db.execute("PRAGMA integrity_check(1)").fetchall() == [("ok",)]
 
     def enter(self, genesis: bytes, names: Iterable[str]) -> set[str]:
         """Record that the file now belongs to the cluster `genesis`. Raises DocumentFileError.
 
         `genesis` is the hash that identifies the cluster. `names` must list all documents in the
-        file. Returns the names of the documents that came from another cluster. Calling `replace`
-        for such a document assigns it to the current cluster.
+        file. Returns the names of the documents that came from another cluster. Replacing the rows
+        of such a document assigns it to the current cluster.
         """
         with self._transaction() as db:
             last = db.execute("SELECT genesis FROM clusters WHERE name = ''").fetchone()
@@ -175,21 +170,19 @@ class DocumentFile:
         damaged = 0
         if head != head_row(name, image, incarnation):
             # The CRC does not match, so drop the image. Keeping the incarnation is safe, because
-            # the operations' signatures cover it. If it is wrong, `receive` rejects the operations.
+            # the operations' signatures cover it. If it is wrong, none of them verifies.
             image = None
             damaged = 1
         operations, lost = self._operations(name)
         damaged += lost
-        dump = Dump(name, image, () if damaged else operations, (), incarnation)
+        if damaged:  # `restore` verifies no signature
+            operations = tuple(filter(Document(name, rules, incarnation).is_signed, operations))
+        dump = Dump(name, image, operations, (), incarnation)
         document = Document.restore(msgspec.msgpack.encode(dump), rules)
-        if damaged:
-            # `restore` does not validate operations. After damage we use `receive`, which does.
-            for operation in operations:
-                document.receive(operation)
         if not damaged or len(document.graph) or len(document.held):
             store.put(document)
         else:
-            self.replace(Dump(name, None, (), ()))
+            self.replace_all([Dump(name, None, (), ())])
         return damaged
 
     def _operations(self, name: str) -> tuple[tuple[Operation, ...], int]:
@@ -206,46 +199,23 @@ class DocumentFile:
     def append(
         self,
         operations: Iterable[tuple[str, Operation]],
-        waiting: Iterable[bytes] = (),
         incarnations: Mapping[str, int] | None = None,
     ) -> None:
         """Save (document name, operation) pairs. They are durable when this method returns.
 
-        The hashes in `waiting` are added to the outbox.
         `incarnations` are saved for the documents that are new to the file.
         Raises DocumentFileError. After DocumentFileFull, nothing was written.
         """
         with self._transaction() as db:
-            # Read `operations` only now, under the lock. While we waited, another thread may have
-            # replaced a document and removed its outdated operations from the caller's list. We
-            # must not write those operations back.
-            _insert(db, list(operations))
+            insert_operations(db, operations)
             heads = (head_row(name, None, number) for name, number in (incarnations or {}).items())
             db.executemany("INSERT OR IGNORE INTO documents VALUES (?, ?, ?, ?)", heads)
-            db.executemany(
-                "INSERT OR IGNORE INTO waiting VALUES (?)", [(digest,) for digest in waiting]
-            )
-
-    def replace(
-        self, dump: Dump, gone: Iterable[bytes] = (), waiting: Iterable[bytes] = ()
-    ) -> None:
-        """Replace all rows of a document.
-
-        The hashes in `gone` are removed from the outbox, and the hashes in `waiting` are added.
-        If the document is empty and its incarnation is 0, it is removed from the file.
-        """
-        with self._shrinking_transaction() as db:
-            _replace(db, dump)
-            db.executemany("DELETE FROM waiting WHERE hash = ?", [(digest,) for digest in gone])
-            db.executemany(
-                "INSERT OR IGNORE INTO waiting VALUES (?)", [(digest,) for digest in waiting]
-            )
 
     def replace_all(self, dumps: Iterable[Dump]) -> None:
         """Replace all rows of several documents in one transaction."""
         with self._shrinking_transaction() as db:
             for dump in dumps:
-                _replace(db, dump)
+                replace_document(db, dump)
 
     @contextmanager
     def _shrinking_transaction(self) -> Iterator[sqlite3.Connection]:
@@ -261,7 +231,7 @@ class DocumentFile:
 
     def ages(self) -> dict[str, Marks]:
         """Load what `keep_ages` stored, skipping damaged rows. Raises DocumentFileError."""
-        with _as_file_errors(self.path):
+        with as_file_errors(self.path):
             rows = self._db.execute("SELECT name, marks, crc FROM ages").fetchall()
             return {
                 name: msgspec.msgpack.decode(marks, type=Marks)
@@ -270,18 +240,12 @@ class DocumentFile:
             }
 
     def keep_ages(self, ages: Mapping[str, Marks]) -> None:
-        """Save the arrival times of operations, by document. `replace` deletes them."""
+        """Save the arrival times of operations, by document. `replace_all` deletes them."""
         with self._transaction() as db:
             for name, marks in ages.items():
                 data = msgspec.msgpack.encode(marks)
                 row = (name, data, zlib.crc32(data))
                 db.execute("INSERT OR REPLACE INTO ages VALUES (?, ?, ?)", row)
-
-    def safe(self, hashes: Iterable[bytes]) -> None:
-        """Remove operations from the outbox, because enough members have stored them."""
-        # If a power cut loses this write, the client merely asks for the receipts again.
-        with self._transaction(is_synced=False) as db:
-            db.executemany("DELETE FROM waiting WHERE hash = ?", [(digest,) for digest in hashes])
 
     def close(self) -> None:
         """Close the file. Waits for a write that another thread has started."""
@@ -291,8 +255,13 @@ class DocumentFile:
         os.close(self._lock)
 
     @contextmanager
-    def _transaction(self, *, is_synced: bool = True) -> Iterator[sqlite3.Connection]:
-        with self._write_lock, _as_file_errors(self.path):
+    def _transaction(self) -> Iterator[sqlite3.Connection]:
+        with self._write_lock, self._locked_transaction(is_synced=True) as db:
+            yield db
+
+    @contextmanager
+    def _locked_transaction(self, *, is_synced: bool) -> Iterator[sqlite3.Connection]:
+        with as_file_errors(self.path):
             if is_synced != self._is_synced:
                 self._db.execute(f"PRAGMA synchronous={'FULL' if is_synced else 'NORMAL'}")
                 self._is_synced = is_synced
@@ -313,7 +282,8 @@ def _used_bytes(db: sqlite3.Connection) -> int:
     return int((pages - free_pages) * page_bytes)
 
 
-def _replace(db: sqlite3.Connection, dump: Dump) -> None:
+def replace_document(db: sqlite3.Connection, dump: Dump) -> None:
+    """Replace all rows of a document. An empty one with the incarnation 0 leaves no row."""
     db.execute("DELETE FROM operations WHERE name = ?", (dump.name,))
     db.execute("DELETE FROM ages WHERE name = ?", (dump.name,))
     db.execute("DELETE FROM clusters WHERE name = ?", (dump.name,))
@@ -321,10 +291,11 @@ def _replace(db: sqlite3.Connection, dump: Dump) -> None:
     if dump.image or dump.incarnation:
         row = head_row(dump.name, dump.image, dump.incarnation)
         db.execute("INSERT INTO documents VALUES (?, ?, ?, ?)", row)
-    _insert(db, ((dump.name, operation) for operation in dump.operations))
+    insert_operations(db, ((dump.name, operation) for operation in dump.operations))
 
 
-def _insert(db: sqlite3.Connection, operations: Iterable[tuple[str, Operation]]) -> None:
+def insert_operations(db: sqlite3.Connection, operations: Iterable[tuple[str, Operation]]) -> None:
+    """Add (document name, operation) pairs."""
     encoded = ((name, msgspec.msgpack.encode(operation)) for name, operation in operations)
     rows = ((name, data, zlib.crc32(data)) for name, data in encoded)
     db.executemany("INSERT INTO operations(name, operation, crc) VALUES (?, ?, ?)", rows)
@@ -338,7 +309,7 @@ def head_row(name: str, image: bytes | None, incarnation: int) -> _Head:
 
 
 @contextmanager
-def _as_file_errors(path: Path) -> Iterator[None]:
+def as_file_errors(path: Path) -> Iterator[None]:
     """Turn the errors of SQLite and of the file system into DocumentFileError."""
     try:
         yield

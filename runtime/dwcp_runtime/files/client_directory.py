@@ -5,6 +5,8 @@
     learned.msgpack   newer records that the client has saved, if any (learned_records.py)
     client.key        the client's private key
     ca.crt            the authority for the members' TLS certificates, if there is one
+    public-address    the cluster's HOST:PORT, if the client is outside
+    device.json       the names of the device and of its client, if the key is a device's
 
 Both the client and the command line use this module, so they give the same advice when a user names
 the wrong directory.
@@ -18,12 +20,13 @@ import ssl
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
-from msgspec import Struct
+from msgspec import Meta, Struct
 
 from dwcp_protocol.errors import BadCluster
+from dwcp_protocol.messages.documents.devices import NAME_PATTERN
 from dwcp_protocol.messages.epoch_chain import CertifiedRecord, read_records, successor_fault
 from dwcp_protocol.messages.records import (
     EpochRecord,
@@ -34,6 +37,7 @@ from dwcp_protocol.messages.records import (
     is_complete,
 )
 from dwcp_runtime.identity import Ed25519Signer, Ed25519Verifier, KeyFileError
+from dwcp_runtime.net.addresses import split_address
 from dwcp_runtime.tls.trust import ReloadingAuthority, Trust, pinned
 
 CLIENT_KEY_FILE: Final = "client.key"
@@ -41,6 +45,8 @@ GENESIS_FILE: Final = "genesis.msgpack"
 AUTHORITY_FILE: Final = "ca.crt"
 EPOCHS_FILE: Final = "epochs.msgpack"
 LEARNED_FILE: Final = "learned.msgpack"
+ADDRESS_FILE: Final = "public-address"
+DEVICE_FILE: Final = "device.json"
 REPLACED_MEMBERS_ADVICE: Final = "If all these members were replaced, export this client again"
 OUTDATED_FILES_ADVICE: Final = (
     "Servers with unknown keys answer at the members' addresses. If all members were replaced, or "
@@ -61,6 +67,13 @@ class KeySource(Struct, frozen=True):
     directory: Path | None = None
 
 
+class DeviceName(Struct, frozen=True):
+    """The name of a device, and that of the client that has enrolled it."""
+
+    name: Annotated[str, Meta(pattern=NAME_PATTERN)]
+    client: str
+
+
 class ClientFiles(Struct, frozen=True):
     """The files that a client needs from a directory.
 
@@ -73,6 +86,8 @@ class ClientFiles(Struct, frozen=True):
     authority: ssl.SSLContext | None
     records: tuple[CertifiedRecord, ...]
     key_source: KeySource | None = None
+    public_address: str | None = None
+    device: DeviceName | None = None
 
 
 def data_flag(directory: Path) -> str:
@@ -119,9 +134,11 @@ def read_directory(directory: Path, key_file: str = CLIENT_KEY_FILE) -> ClientFi
         key = Ed25519Signer.load(directory / key_file)
         authority = _authority(directory / AUTHORITY_FILE)
         records = known_records(directory, genesis.record)
+        address = _public_address(directory / ADDRESS_FILE)
+        device = _device(directory / DEVICE_FILE)
     except (FileNotFoundError, NotADirectoryError):
         raise BadCluster(no_cluster(directory)) from None
-    except (msgspec.DecodeError, KeyFileError, OSError) as error:
+    except (msgspec.DecodeError, KeyFileError, OSError, ValueError) as error:
         raise BadCluster(f"the cluster in {directory} cannot be read: {error}") from None
     # Don't resolve symlinks. Kubernetes updates a mounted Secret by replacing a symlink, so a
     # resolved path would never show the new key.
@@ -129,7 +146,19 @@ def read_directory(directory: Path, key_file: str = CLIENT_KEY_FILE) -> ClientFi
     key_source = KeySource(
         str(key_path), partial(Ed25519Signer.load, key_path), directory.absolute()
     )
-    return ClientFiles(genesis, key, authority, records, key_source)
+    return ClientFiles(genesis, key, authority, records, key_source, address, device)
+
+
+def _public_address(file: Path) -> str | None:
+    if not file.exists():
+        return None
+    address = file.read_text().strip()
+    split_address(address)
+    return address
+
+
+def _device(file: Path) -> DeviceName | None:
+    return msgspec.json.decode(file.read_bytes(), type=DeviceName) if file.exists() else None
 
 
 def new_genesis_in(directory: Path, known: EpochRecord) -> SignedGenesis | None:

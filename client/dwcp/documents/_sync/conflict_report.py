@@ -14,8 +14,11 @@ from collections.abc import Callable, Collection
 from typing import Any, Final
 from urllib.parse import quote
 
+from msgspec.structs import replace
+
 from dwcp import errors
 from dwcp.documents._sync.hooks import Hooks
+from dwcp_protocol.messages.codes import Code
 from dwcp_protocol.messages.decoders import json_decoder_of
 from dwcp_protocol.messages.documents.gossip import sign_read_token
 from dwcp_runtime.net.http import http_session
@@ -35,12 +38,18 @@ async def conflict_report(
     Asks the members named in `via`, or all members if `via` is None. Returns the first answer.
     Raises TimedOut if no member answers.
     """
+    if hooks.device is not None:
+        raise errors.Refused(Code.PERMISSION_DENIED, "a device cannot ask for this report")
     expires_ms = time.time_ns() // 1_000_000 + TOKEN_MS
     signer, _ = hooks.author()
     token = sign_read_token(hooks.genesis.hash(), document, expires_ms, signer)
     path = f"/dwcp/v1/docs/conflicts/{quote(document)}"
     headers = {"Authorization": token.header()}
-    peers = [peer for peer in hooks.checker.peers if via is None or peer.name in via]
+    peers = [
+        replace(peer, client=hooks.url_of(peer))
+        for peer in hooks.checker.peers
+        if via is None or peer.name in via
+    ]
     async with http_session() as http:
         reports, problems = await ask_all(
             clients_of(http, peers, hooks.trust),

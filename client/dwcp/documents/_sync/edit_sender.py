@@ -43,7 +43,7 @@ def now_ms() -> int:
 
 
 class EditSender:
-    """Chooses each edit's route. `may_send` is false for a draft or a deleted document."""
+    """Chooses each edit's route. `may_send` is false if the edits must stay here for now."""
 
     def __init__(
         self,
@@ -65,7 +65,7 @@ class EditSender:
 
     def send(self, name: str, operations: list[Operation]) -> None:
         """Send new operations through the log, or push them."""
-        if self._uses_log(name):
+        if self._may_send(name) and self._uses_log(name):
             task = asyncio.create_task(self._log_each(name, operations))
             self._sending.setdefault(name, set()).add(task)
             task.add_done_callback(lambda _: self._forget(name, task))
@@ -73,6 +73,8 @@ class EditSender:
             self._gossip(name, operations)
 
     def _uses_log(self, name: str) -> bool:
+        if self._hooks.device is not None:
+            return False
         is_raft = self._hooks.checker.records.current.protocol == "raft"
         # A document keeps its route, so that its edits arrive in order.
         has_room = name in self._sending or len(self._sending) < LOGGED_DOCUMENTS_MAX

@@ -17,10 +17,11 @@ from dwcp._session.reply_checker import ReplyChecker
 from dwcp.connections.place import Place
 from dwcp.kv.results import Header
 from dwcp_protocol.messages.epoch_chain import CertifiedRecord
-from dwcp_protocol.messages.hello import ClientHello, ServerHello
+from dwcp_protocol.messages.hello import ClientHello, EpochNotice, ServerHello
 from dwcp_protocol.messages.operations import Operation
-from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.records import EpochRecord, Member
 from dwcp_protocol.messages.signing import Signer, Verifier
+from dwcp_runtime.files.client_directory import DeviceName
 from dwcp_runtime.tls.trust import Trust
 
 _Response = TypeVar("_Response")
@@ -51,6 +52,7 @@ class Hooks:
     """Knows the current members and the size of a quorum."""
     start: Callable[[Coroutine[Any, Any, None], str], asyncio.Task[None]]
     """Runs a coroutine as a named background task."""
+    url_of: Callable[[Member], str]
     trust: Trust
     authority: ssl.SSLContext | None
     answer: Callable[[ServerHello], ClientHello]
@@ -59,6 +61,12 @@ class Hooks:
     """Tells the client that a member has mentioned an epoch, which may be new."""
     learn: Callable[[tuple[CertifiedRecord, ...]], None]
     """Verifies epoch records, and makes the client use those that are valid."""
+    on_notice: Callable[[int, EpochNotice], None]
+    """Passes on a member's notice. Only a device gets these over its connections for documents."""
+    on_failure: Callable[[], None]
+    """Called when a connection for documents has failed."""
+    device: DeviceName | None
+    """Set if the client is a device."""
     ask: Ask
     check_running: Callable[[], None]
     """Raises an error if the client can no longer be used."""

@@ -9,9 +9,11 @@ from typing import Final
 from dwcp.connections.connection import Connection
 from dwcp.documents._sync.hooks import Hooks
 from dwcp_protocol.messages.documents.gossip import ReplicaGossip, decode_replica_gossip
+from dwcp_protocol.messages.hello import EpochNotice
 from dwcp_protocol.messages.records import Member
 
 PATH: Final = "/dwcp/v1/docs/connect"
+DEVICE_PATH: Final = "/dwcp/v1/docs/device/"
 
 
 class MemberConnections:
@@ -51,6 +53,14 @@ class MemberConnections:
         connections = self._hooks.checker.counted(self._connections)
         return [member for member, connection in connections.items() if connection.up]
 
+    def connections(self) -> list[Connection[ReplicaGossip]]:
+        """The connections, whether they are up or not."""
+        return list(self._connections.values())
+
+    def epoch_of(self, member: int) -> int:
+        """The epoch that a member has named when it connected."""
+        return self._connections[member].epoch
+
     def round_trip_ms(self, member: int) -> float:
         """The estimated round trip to a member."""
         return self._connections[member].round_trip_ms
@@ -63,7 +73,7 @@ class MemberConnections:
         for member in checker.current:
             peer = checker.peers[member]
             if member in self._connections:
-                self._connections[member].url = peer.client
+                self._connections[member].url = self._hooks.url_of(peer)
             elif self.via is None or peer.name in self.via:
                 self._connect(member, peer)
 
@@ -91,16 +101,18 @@ class MemberConnections:
         self._frames.clear()
 
     def _connect(self, member: int, peer: Member) -> None:
+        device = self._hooks.device
         connection = Connection(
             member=member,
             identity=peer.identity,
-            url=peer.client,
+            url=self._hooks.url_of(peer),
             certificate=peer.certificate,
             authority=self._hooks.authority,
             answer=self._hooks.answer,
             on_change=self._changed,
             on_message=self._on_message,
-            path=PATH,
+            on_failure=self._hooks.on_failure,
+            path=PATH if device is None else DEVICE_PATH + device.name,
             decode=decode_replica_gossip,
             until_ready=self._until_ready,
         )
@@ -113,4 +125,7 @@ class MemberConnections:
 
     def _changed(self, member: int, up: bool) -> None:
         self._frames.pop(member, None)  # they were meant for the previous connection
+        if up and self._hooks.device is not None:
+            connection = self._connections[member]
+            self._hooks.on_notice(member, EpochNotice(connection.epoch, connection.stamp_ms))
         self._on_change(member, up)

@@ -31,10 +31,8 @@ class TrackedDocument:
     outbox: Outbox
     """The edits by this client that are still waiting for confirmation from the members."""
     handle: Handle = field(default_factory=Handle)
-    is_open: bool = False
-    """We exchange the document with the members. If False, it is only kept for the local file."""
     is_in_background: bool = False
-    """The document is open only until its edits are safe. The application does not use it."""
+    """The document is open only for its unsent edits, or for a watch of its prefix."""
     is_unread: bool = False
     """The local copy started out empty, and no call of `Doc.synced` has completed yet."""
     is_behind: bool = False
@@ -47,6 +45,13 @@ class TrackedDocument:
     Its edits must be signed again for the restored cluster before we sync the copy. If we synced
     earlier, members could get an edit with both its old and its new signature, and apply it twice.
     """
+    never_sent: set[bytes] = field(default_factory=set)
+    """The hashes of the edits that were made offline. Only these can be combined or moved."""
+    is_held_back: bool = False
+    """We send nothing until we know whether `never_sent` must move, and have saved that."""
+    has_gaps: bool = False
+    """Some edits in the outbox are missing from the copy, because the file was damaged."""
+    has_warned_of_time: bool = False
     refusing: set[int] = field(default_factory=set)
     """The members that have denied this client read access to the document."""
     _oldest: Operation | None = None

@@ -12,12 +12,11 @@ from collections.abc import Callable
 from typing import Final
 
 from dwcp import errors
+from dwcp.documents._sync.catalog import Catalog
 from dwcp.documents._sync.client_file import ClientFile
 from dwcp.documents._sync.hooks import Hooks
 from dwcp_protocol.crdt import Resolutions
 from dwcp_protocol.messages.documents.strategies import (
-    StrategiesGetRequest,
-    StrategiesResponse,
     StrategyRule,
 )
 from dwcp_runtime.documents.strategies import choose
@@ -35,11 +34,13 @@ class StrategyFollower:
         self,
         resolutions: Resolutions,
         hooks: Hooks,
+        catalog: Catalog,
         file: ClientFile | None,
         on_change: Callable[[], None],
     ) -> None:
         self._resolutions = resolutions
         self._hooks = hooks
+        self._catalog = catalog
         self._file = file
         self._on_change = on_change
         self._due_s = 0.0
@@ -64,12 +65,9 @@ class StrategyFollower:
     async def follow(self, timeout_ms: int) -> bool:
         """Fetch and apply the strategies. If that fails, keep the old ones and return False."""
         try:
-            _, agreed = await self._hooks.ask(
-                StrategiesGetRequest(), StrategiesResponse, timeout_ms
-            )
+            rules = await self._catalog.rules(timeout_ms)
         except errors.DWCPError:
             return False
-        rules = agreed.settings.rules
         if self._file is not None:
             self._file.save_strategies(rules)
         if rules != self._rules or self._hooks.checker.records.current.clients != self._clients:

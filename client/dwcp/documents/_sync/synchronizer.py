@@ -12,11 +12,15 @@ One member also sends us the operations of other clients. Signatures prevent for
 waits until we are in sync with a quorum. That is enough to learn of the safe operations: each is
 stored on d+1 members, and every quorum includes at least one of those members.
 
-`_follow` reads two facts about each document from the log:
+`_follow` reads the document's device from the log, and two more facts:
 
 - The incarnation. Members accept an edit only if it is signed for the right incarnation. Until the
   client knows that number, the local copy is a *draft*, whose edits must be signed again later.
 - The digest of the image.
+
+An edit that is made without a connection is *held back*. No member can have it, so we may still
+combine it with later ones. When we are connected again, we first look whether the image has
+forgotten its session, and only then send it.
 """
 
 from __future__ import annotations
@@ -25,48 +29,63 @@ import asyncio
 import logging
 import secrets
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from itertools import dropwhile, filterfalse, islice
 from typing import Any, Final
 
 import msgspec
 
 from dwcp import errors
-from dwcp.documents._sync.client_file import ClientFile
+from dwcp.documents._sync.catalog import DeviceCatalog, Known, LogCatalog
+from dwcp.documents._sync.client_file import ClientFile, Saved
 from dwcp.documents._sync.edit_sender import EditSender, now_ms
 from dwcp.documents._sync.hooks import Hooks
 from dwcp.documents._sync.member_connections import MemberConnections
 from dwcp.documents._sync.push_source import PushSource
 from dwcp.documents._sync.state import Denials, EditsInProgress, Handle, TrackedDocument
 from dwcp.documents._sync.strategy_follower import StrategyFollower
+from dwcp.documents.prefix_watch import PrefixWatch
 from dwcp.documents.unsent import discardable
 from dwcp_protocol.crdt import (
     BadEdit,
     Document,
     DocumentStore,
     Operation,
+    OperationRefused,
     Outbox,
     Resolutions,
     Rules,
     Voters,
 )
 from dwcp_protocol.crdt.authors import CurrentAuthors, EpochAuthors
+from dwcp_protocol.crdt.combine import combine
+from dwcp_protocol.crdt.coverage import stamp_of
 from dwcp_protocol.crdt.replication import sync
 from dwcp_protocol.crdt.replication.exchanges import Exchanges
-from dwcp_protocol.crdt.resign import resign
+from dwcp_protocol.crdt.resign import is_too_old, resign
 from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.documents.devices import (
+    DEVICES_VERSION,
+    DeviceAnswer,
+    DeviceKeys,
+    rights_of_device,
+)
 from dwcp_protocol.messages.documents.frontiers import (
     Frontier,
-    FrontierGetRequest,
-    FrontierResponse,
     image_digest,
 )
 from dwcp_protocol.messages.documents.gossip import (
+    DEVICE_OPENED_MAX,
+    FOLLOWED_MAX,
+    OPENED_IN_VERSION_2_MAX,
     OPENED_MAX,
     READ_DENIED,
     Close,
+    Created,
     Denied,
+    Follow,
     Heads,
     ImagePart,
     Open,
@@ -74,17 +93,17 @@ from dwcp_protocol.messages.documents.gossip import (
     ReplicaGossip,
     encode_gossip,
 )
-from dwcp_protocol.messages.documents.names import DocumentCreateRequest
 from dwcp_protocol.messages.documents.operations import (
     STAMP_MAX,
     Receipt,
     SyncMessage,
     decode_operation_header,
 )
+from dwcp_protocol.messages.hello import EpochNotice
 from dwcp_protocol.messages.quorum import agreed_values
 from dwcp_protocol.messages.records import scope_of
 from dwcp_protocol.messages.signing import Signer
-from dwcp_runtime.documents.errors import DocumentFileFull, log_failure
+from dwcp_runtime.documents.errors import log_failure
 from dwcp_runtime.documents.fetch_image import ImageFetcher
 
 TICK_S: Final = 0.1
@@ -95,6 +114,11 @@ FOLLOW_MS: Final = 2_000
 """The timeout for reading from the log. A request that times out is retried later."""
 FOLLOW_AGAIN_MS: Final = 10_000
 """The timeout of a retry. With short ones, a fleet would keep a busy log from ever answering."""
+
+COMBINE_EVERY: Final = 64
+IMAGES_AT_ONCE: Final = 64
+AHEAD_MS_MAX: Final = 86_400_000
+"""A timestamp that is further in the future gets a warning."""
 
 _log = logging.getLogger("dwcp")
 
@@ -113,26 +137,10 @@ class Synchronizer:
         self.resolutions = Resolutions()
         self._file = file
         if self._file is not None:
+            signer, _ = hooks.author()
+            self._file.read(signer.public_key)
             # The client's directory may be read-only, and then has only the records of its export.
             hooks.learn(self._file.records(hooks.genesis.hash()))
-        self.strategies = StrategyFollower(self.resolutions, hooks, self._file, self._all_changed)
-        self._fetcher = ImageFetcher(
-            lambda member, ask: self.members.send(member, encode_gossip(ask))
-        )
-        self._fetching = asyncio.Lock()  # a member sends one image at a time
-        self._wakeup = asyncio.Event()
-        self.denials = Denials()
-        self._authors = EpochAuthors(hooks.checker.records.records)
-        # A session is a sequence of our operations, each building on the previous one. Each run of
-        # the program starts a new session. To continue the old session, we would need its last
-        # operation, but our file may be outdated or missing.
-        session = secrets.randbelow(STAMP_MAX)
-        rules = Rules(
-            hooks.genesis.hash(), hooks.verifier, self._authors, log_failure, session, _unix_ms
-        )
-        loaded = None if self._file is None else self._file.load(rules)
-        self.store = DocumentStore(rules) if loaded is None else loaded.store
-        self.exchanges = Exchanges(self.store, self._send_pending)
         self.edits = EditsInProgress()
         self.members = MemberConnections(
             hooks,
@@ -141,42 +149,130 @@ class Synchronizer:
             on_message=self.on_message,
             until_ready=self.edits.until_none,
         )
+        self._catalog = DeviceCatalog(hooks, self.members) if hooks.device else LogCatalog(hooks)
+        self.strategies = StrategyFollower(
+            self.resolutions, hooks, self._catalog, self._file, self._all_changed
+        )
+        self._fetcher = ImageFetcher(
+            lambda member, ask: self.members.send(member, encode_gossip(ask))
+        )
+        # A member of release 0.3.0 sends one image at a time.
+        self._fetching = asyncio.Semaphore(IMAGES_AT_ONCE if self._has_version_3 else 1)
+        self._wakeup = asyncio.Event()
+        self.denials = Denials()
+        self._authors = EpochAuthors(hooks.checker.records.records)
+        # A session is a sequence of our operations, each building on the previous one. Each run of
+        # the program starts a new session. To continue the old session, we would need its last
+        # operation, but our file may be outdated, missing, or a clone of another.
+        rules = Rules(
+            hooks.genesis.hash(),
+            hooks.verifier,
+            self._authors,
+            log_failure,
+            _new_session(),
+            _unix_ms,
+        )
+        saved = Saved(DocumentStore(rules))
+        if self._file is not None:
+            self._authors.devices = self._file.devices()
+            saved = self._file.documents(rules)
+        self.store = saved.store
+        self.exchanges = Exchanges(self.store, self._send_pending)
         self.source = PushSource(self.members.send)
         self.sender = EditSender(hooks, self.members, self.exchanges, self.source, self._may_send)
         self._tracked: dict[str, TrackedDocument] = {}
+        self._open: set[str] = set()
         # Listeners are kept outside `_tracked`. A deleted document is removed from `_tracked`, but
         # its listeners must still be notified.
         self._listeners: dict[str, set[asyncio.Event]] = {}
+        self._watches: list[PrefixWatch] = []
         self._loops: tuple[asyncio.Task[None], ...] = ()
         self.is_stopped = False
-        if self._file is not None and loaded is not None:
-            current_authors = CurrentAuthors(self._authors, hooks.author)
-            names = (document.name for document in self.store)
-            for name in self._file.enter(rules.genesis, names):
+        if self._file is not None:
+            self._restore(self._file, saved)
+
+    def _restore(self, file: ClientFile, saved: Saved) -> None:
+        """Go on where the last run has ended."""
+        file.refill = self._save_everything
+        rules = self.store.rules
+        current_authors = CurrentAuthors(self._authors, self.author)
+        for name in file.enter(rules.genesis, self.store.names()):
+            document = self.store.find(name)
+            # The file's note of its cluster has no checksum, so let the signatures decide.
+            if not any(map(document.is_signed, islice(document.operations(), 1))):
                 self._track(name).is_foreign = True
-                self.store.find(name).rules = replace(rules, authors=current_authors)
-            self._restore(loaded.waiting)
-            self._sync_in_background()
+                document.rules = replace(rules, authors=current_authors)
+        for name, unsent in saved.unsent.items():
+            tracked = self._track(name)
+            for operation in unsent:
+                tracked.outbox.add(operation)
+            tracked.never_sent = saved.never_sent.intersection(map(Operation.hash, unsent))
+            tracked.is_held_back = bool(tracked.never_sent)
+            tracked.has_gaps = bool(self._beyond_gaps(name))
+        self._sync_in_background()
 
     # --- for the client ------------------------------------------------------------------------
 
-    def open(self, name: str) -> None:
+    def open(self, name: str, *, is_in_background: bool = False) -> None:
         """Keep a document in sync from now on."""
-        if self._find_open(name) is None:
-            if len(self._open_names()) >= OPENED_MAX:  # the members would never sync it
-                self._make_room()
-            self._start_syncing(name)
-            self.update_members()
-        self._tracked[name].is_in_background = False
+        if name in self._open:
+            self._tracked[name].is_in_background &= is_in_background
+            return
+        if len(self._open) >= self._opened_max:  # the members would never sync it
+            self._make_room()
+        self._start_syncing(name)
+        self._tracked[name].is_in_background = is_in_background
+
+    def is_open(self, name: str) -> bool:
+        """True if we exchange this document with the members."""
+        return name in self._open
+
+    @property
+    def _has_version_3(self) -> bool:
+        return self._hooks.checker.records.current.version >= DEVICES_VERSION
+
+    @property
+    def _opened_max(self) -> int:
+        if self._hooks.device is not None:
+            return DEVICE_OPENED_MAX
+        return OPENED_MAX if self._has_version_3 else OPENED_IN_VERSION_2_MAX
 
     def _make_room(self) -> None:
         """Pause a background document, so that the application can open another one."""
         for name, tracked in self._tracked.items():
-            if tracked.is_in_background:
+            if tracked.is_in_background and not self._is_watched(name):
                 self._stop_syncing(name)
                 return
-        message = f"a client opens at most {OPENED_MAX} documents: close some with `Doc.close`"
-        raise errors.Refused(Code.RESOURCE_EXHAUSTED, message)
+        raise errors.Refused(
+            Code.RESOURCE_EXHAUSTED,
+            f"this client can open at most {self._opened_max} documents: close some with "
+            "`Doc.close`, or watch a longer prefix",
+        )
+
+    def add_watch(self, watch: PrefixWatch) -> None:
+        """Tell a watch of changes and of new documents from now on. Raises errors.Refused."""
+        if len(self._watches) >= FOLLOWED_MAX:
+            message = f"a client can watch at most {FOLLOWED_MAX} prefixes: use shorter ones"
+            raise errors.Refused(Code.RESOURCE_EXHAUSTED, message)
+        self._watches.append(watch)
+        self._start_loops()
+        for member in self.members.connected():
+            self._send_prefixes(member)
+
+    def remove_watch(self, watch: PrefixWatch) -> None:
+        """Undo `add_watch`. The watch's documents are closed a moment later."""
+        if watch in self._watches:
+            self._watches.remove(watch)
+            for member in self.members.connected():
+                self._send_prefixes(member)
+
+    def _is_watched(self, name: str) -> bool:
+        return any(name in watch.names for watch in self._watches)
+
+    def _send_prefixes(self, member: int) -> None:
+        if self._has_version_3:
+            prefixes = tuple(watch.prefix for watch in self._watches)
+            self.members.send(member, encode_gossip(Follow(prefixes)))
 
     def unsent_names(self) -> list[str]:
         """The documents with edits that are not safe yet."""
@@ -185,25 +281,22 @@ class Synchronizer:
     def _sync_in_background(self) -> None:
         """Sync the documents that the application does not use, while they have unsent edits."""
         for name, tracked in list(self._tracked.items()):
-            if tracked.is_in_background and not tracked.outbox.unsafe():
+            if tracked.is_in_background and not (tracked.outbox.unsafe() or self._is_watched(name)):
                 self._stop_syncing(name)
-        room = OPENED_MAX - len(self._open_names())
-        waiting = [name for name in self.unsent_names() if self._find_open(name) is None][:room]
-        for name in waiting:
-            self._start_syncing(name)
-            self._tracked[name].is_in_background = True
-        if waiting:
-            self.update_members()
+        waiting = [name for name in self.unsent_names() if name not in self._open]
+        for name in waiting[: self._opened_max - len(self._open)]:
+            self.open(name, is_in_background=True)
 
     def _stop_syncing(self, name: str) -> None:
         tracked = self._tracked[name]
-        tracked.is_open = False
+        self._open.remove(name)
         tracked.is_in_background = False
         tracked.refusing.clear()
         self._end_exchanges(name)
         if self._file is None and not tracked.outbox.unsafe():
             del self._tracked[name]
             self.store.reset(name, 0)
+            self._authors.note_device(name, None)
             self.resolutions.forget(name)
             # The next copy starts empty, so it cannot continue the session of this one.
             self.store.rules = _with_new_session(self.store.rules)
@@ -213,20 +306,48 @@ class Synchronizer:
         for member in self.members:
             self.members.send(member, encode_gossip(Close(name)))
 
+    def _restart_exchanges(self, name: str) -> None:
+        self._end_exchanges(name)
+        for member in self.members.connected():
+            self._begin_sync(member, name)
+
     def _start_syncing(self, name: str) -> None:
         tracked = self._track(name)
-        tracked.is_open = True
+        self._open.add(name)
         tracked.is_unread = self._file is None
         tracked.is_behind = True
+        self._note_device(name, self._authors.devices.get(name))
         self.strategies.make_due()
+        self._start_loops()
+        self._wakeup.set()
+        for member in self.members.connected():
+            self._begin_sync(member, name)
+
+    def _start_loops(self) -> None:
         if not self._loops:
             self._loops = (
                 self._hooks.start(self._run(), "dwcp-documents"),
                 self._hooks.start(self._follow_forever(), "dwcp-document-strategies"),
             )
-        self._wakeup.set()
-        for member in self.members.connected():
-            self._begin_sync(member, name)
+            self.update_members()
+
+    def _note_device(self, name: str, device: DeviceKeys | None) -> None:
+        """Use the device that the log has named. A device adds itself before the log does."""
+        own = self._hooks.device
+        if own is not None and name in self._own_documents():
+            signer, _ = self.author()
+            keys = () if device is None else device.keys
+            if signer.public_key not in keys:
+                device = DeviceKeys(own.name, own.client, (*keys, signer.public_key))
+        self._authors.note_device(name, device)
+        if self._file is not None:
+            self._file.save_device(name, device)
+
+    def _own_documents(self) -> tuple[str, ...]:
+        """The documents that this device may write in the newest known epoch."""
+        assert self._hooks.device is not None, "only devices own documents"
+        record = self._hooks.checker.records.current
+        return rights_of_device(record, self._hooks.device.name, self._hooks.device.client).own
 
     def update_members(self) -> None:
         """Switch to the newest epoch: connect to its members, and accept only their receipts."""
@@ -234,6 +355,8 @@ class Synchronizer:
         self._save_records()  # before any operation of the new epoch is saved
         for record in records.records:
             self._authors.add(record)
+        for name in self._open:
+            self._note_device(name, self._authors.devices.get(name))
         for document in list(self.store):
             self._retry_held(document.name)
             self._changed(document.name)  # our right to write it may have changed
@@ -249,9 +372,13 @@ class Synchronizer:
         checker = self._hooks.checker
         # Only a member of our own site can send us the edits of all sites (see `_vouched`).
         site = self._authors.site_of(checker.peers[member].identity)
+        self.source.add(member, is_preferred=site is not None and site == self._own_site())
+
+    def _own_site(self) -> str | None:
+        if self._hooks.device is not None:
+            return self._authors.site_of_client(self._hooks.device.client)
         signer, _ = self.author()
-        is_ours = site is not None and site == self._authors.site_of(signer.public_key)
-        self.source.add(member, is_preferred=is_ours)
+        return self._authors.site_of(signer.public_key)
 
     def _save_records(self) -> None:
         if self._file is not None:
@@ -364,7 +491,7 @@ class Synchronizer:
         for member in self.members.connected():
             if member in refusing:
                 self._begin_sync(member, name)
-            elif not tracked.is_foreign:
+            elif not self._is_paused(name):
                 self.exchanges.begin(member, name)
 
     def may_write(self, name: str) -> bool:
@@ -394,6 +521,10 @@ class Synchronizer:
     def author_of(self, name: str) -> tuple[Signer, int]:
         """The key and the epoch for a new edit of this document."""
         signer, epoch = self.author()
+        device = self._hooks.device
+        if device is not None and name not in (own := self._own_documents()):
+            allowed = f"only {', '.join(map(repr, own))}" if own else "no document"
+            raise OperationRefused("author", f"the device {device.name} may write {allowed}")
         if self._track(name).is_foreign:
             # A restored cluster counts from epoch 0 again, but an edit cannot have a lower epoch
             # than its predecessors. `_sign_again` sets the real epoch before the edit is sent.
@@ -406,19 +537,45 @@ class Synchronizer:
         self.check_running()  # a forked process must never send edits under its parent's session
         # Save before sending. Our operations are numbered. If we sent number 5 and then failed to
         # save it, we could later sign a different number 5, which would look like an attack.
+        tracked = self._track(name)
+        is_offline = tracked.is_held_back or not self.members.connected()
         if self._file is not None:
             try:
-                self._file.save_own(name, operations)
+                self._file.save_own(name, operations, is_never_sent=is_offline)
             except errors.NotExecuted:  # the disk is full: undo the edit, so that it is never sent
                 self.store.document(name).take_back(operations)
                 raise
         for operation in operations:
-            self.outbox(name).add(operation)
+            tracked.outbox.add(operation)
+        if is_offline:
+            tracked.is_held_back = True
+            tracked.never_sent.update(map(Operation.hash, operations))
+            if len(tracked.never_sent) % COMBINE_EVERY == 0:
+                self._combine(name)
         self._changed(name)
         if self._is_draft(name):
             self._ask_log(name)
         else:
             self.sender.send(name, operations)
+
+    def _combine(self, name: str) -> None:
+        tracked = self._tracked[name]
+        combined = combine(self.store.find(name), tracked.never_sent, *self.author_of(name))
+        if combined is not None:
+            tracked.outbox.remove(combined.old)
+            for operation in combined.new:
+                tracked.outbox.add(operation)
+            self._hold_back(name, combined.old, combined.new)
+            if self._file is not None:
+                self._file.swap_own(name, combined.old, combined.new)
+
+    def take_loss(self) -> str:
+        """Say once which edits were lost when the file was repaired. Returns "" if none were."""
+        if self._file is None:
+            return ""
+        loss = self._file.loss
+        self._file.loss = ""
+        return loss
 
     @contextmanager
     def editing(self, name: str) -> Iterator[None]:
@@ -444,14 +601,17 @@ class Synchronizer:
         if gone := [operation.hash() for operation in outbox.unsafe()]:
             _log.warning("%r was deleted, with %d edits that were not safe", name, len(gone))
         del self._tracked[name]
+        self._open.discard(name)
         self.store.reset(name, 0)
         self._end_exchanges(name)
         self.resolutions.forget(name)
-        try:
-            self._rewrite(name, gone)
-        except DocumentFileFull as error:  # don't raise: the caller would think the deletion failed
-            _log.warning("%r was deleted, but its local copy remains: %s", name, error)
-            self._changed(name)
+        self._authors.note_device(name, None)
+        if self._file is not None:
+            self._file.save_device(name, None)
+            self._file.note_done(gone)
+            self._file.rewrite(self.store.find(name).to_dump())
+            self._file.save()
+        self._changed(name)
 
     def handle(self, name: str) -> Handle:
         """The state that a new `Doc` shares with the other open ones of this name."""
@@ -463,7 +623,7 @@ class Synchronizer:
         tracked = self._tracked[name]
         tracked.handle.is_closed = True
         tracked.handle = Handle()
-        if tracked.outbox.unsafe():
+        if tracked.outbox.unsafe() or self._is_watched(name):
             tracked.is_in_background = True
         else:
             self._stop_syncing(name)
@@ -481,14 +641,13 @@ class Synchronizer:
         if self._file is not None:  # first, so that nothing changes if the disk is full
             self._file.remove_own(name, operations)
         tracked.outbox.remove(operations)
+        tracked.never_sent.difference_update(map(Operation.hash, operations))
         tracked.handle.discarded += len(operations)
         document.take_back(operations)
         # A member may have a discarded operation. If we continued its session, the session would
         # fork, and an image with one branch would claim to contain the other.
         document.rules = _with_new_session(document.rules)
-        self._end_exchanges(name)  # the members must forget which operations we had
-        for member in self.members.connected():
-            self._begin_sync(member, name)
+        self._restart_exchanges(name)  # the members must forget which operations we had
         self._changed(name)
         return len(operations)
 
@@ -518,18 +677,13 @@ class Synchronizer:
         return self._tracked[name]
 
     def _find_open(self, name: str) -> TrackedDocument | None:
-        tracked = self._tracked.get(name)
-        return tracked if tracked is not None and tracked.is_open else None
-
-    def _open_names(self) -> list[str]:
-        return [name for name, tracked in self._tracked.items() if tracked.is_open]
+        return self._tracked[name] if name in self._open else None
 
     async def _follow_forever(self) -> None:
         following: dict[str, asyncio.Task[None]] = {}
         try:
             while True:
                 self._wakeup.clear()
-                self._save_records()  # in case the disk was full
                 self._start_following(following)
                 await self.strategies.follow_if_due(FOLLOW_MS)
                 with suppress(TimeoutError):
@@ -565,7 +719,13 @@ class Synchronizer:
         return self._track(name).is_foreign or not self.store.find(name).incarnation
 
     def _may_send(self, name: str) -> bool:
-        return name in self._tracked and not self._is_draft(name)
+        return name in self._tracked and not (self._is_draft(name) or self._is_paused(name))
+
+    def _is_paused(self, name: str) -> bool:
+        """True if an exchange would give the members edits that they must not get yet."""
+        tracked = self._track(name)
+        # The edits of a draft are no danger, because no member accepts their signatures.
+        return tracked.is_foreign or (tracked.is_held_back and not self._is_draft(name))
 
     def _ask_log(self, name: str) -> None:
         tracked = self._track(name)
@@ -588,14 +748,15 @@ class Synchronizer:
         # every time, and we would never create the document. A create request, in contrast, can
         # take effect even after its timeout.
         is_new = self._is_draft(name) and bool(outbox.unsafe())
-        request = DocumentCreateRequest(name) if is_new else FrontierGetRequest(name)
+        known = Known() if tracked.is_foreign else Known(document.incarnation, document.compactions)
         timeout_ms = FOLLOW_AGAIN_MS if tracked.is_without_log else FOLLOW_MS
         try:
-            _, agreed = await self._hooks.ask(request, FrontierResponse, timeout_ms)
+            agreed = await self._catalog.document(name, known, timeout_ms, create=is_new)
         except errors.DWCPError as error:
             await self.edits.until_none()
             if self._find_open(name) is tracked:
                 self._follow_members(name, error)
+                self._release(name)
             return
         tracked.is_without_log = False
         frontier = agreed.frontier or Frontier((), b"", 0)
@@ -610,10 +771,22 @@ class Synchronizer:
             return
         if is_deleted:
             self.discard(name)
-        elif frontier.number and image is None:
+            return
+        self._learn_device(name, agreed.device)
+        if frontier.number and image is None:
             tracked.is_behind = True  # no member has sent the image, so try again
-        elif agreed.frontier and (image is not document.image or self._is_draft(name)):
+        elif agreed.frontier is None:
+            tracked.is_behind |= is_new  # a device has to wait until the members create it
+        elif image is not document.image or self._is_draft(name):
             self._adopt(name, frontier.incarnation, image)
+        else:
+            self._release(name)
+
+    def _learn_device(self, name: str, device: DeviceKeys | None) -> None:
+        before = self._authors.devices.get(name)
+        self._note_device(name, device)
+        if self._authors.devices.get(name) != before and self._may_send(name):
+            self._restart_exchanges(name)  # we may have refused its edits
 
     def _follow_members(self, name: str, error: errors.DWCPError) -> None:
         """The log is unavailable, so accept an incarnation if d+1 members report the same one."""
@@ -638,7 +811,8 @@ class Synchronizer:
           again, and applied to that copy.
         """
         old = self.store.document(name)
-        outbox = self.outbox(name)
+        tracked = self._track(name)
+        outbox = tracked.outbox
         is_draft = self._is_draft(name)
         document = self.store.reset(name, incarnation) if is_draft else old
         known_heads = document.heads
@@ -647,93 +821,164 @@ class Synchronizer:
         doubtful = outbox.doubtful
         if is_draft:
             self._sign_again(old, document)
+            tracked.is_foreign = False
+            self.exchanges.reset(name)
+        elif too_old := self._too_old(name, unsafe):
+            document.take_back(too_old)
+            self._move(name, too_old)
         outbox.compacted(document.graph.coverage)
         if outbox.doubtful > doubtful:
             _log.warning("%d edits of %r came too late, and may be lost", outbox.doubtful, name)
-        self._rewrite(name, [edit.hash() for edit in unsafe], outbox.unsafe())
-        if is_draft:
-            self._track(name).is_foreign = False
-            self.exchanges.reset(name)
-            for member in self.members.connected():
-                self._begin_sync(member, name)
-            self.sender.send(name, outbox.unsafe())
+        self._rewrite(name, unsafe)
+        if tracked.is_held_back:
+            self._release(name)
         elif unsafe or document.heads != known_heads:
             self.sender.repair(name, outbox.unsafe())
 
+    def _too_old(self, name: str, edits: Sequence[Operation]) -> list[Operation]:
+        """The edits that must move into a new session. Those that follow one move with it."""
+        coverage = self.store.find(name).graph.coverage
+        never_sent = [edit for edit in edits if edit.hash() in self._track(name).never_sent]
+        return list(dropwhile(lambda edit: not is_too_old(coverage, edit), never_sent))
+
+    def _move(self, name: str, edits: Sequence[Operation]) -> None:
+        """Repeat edits that no member has, and that our copy lacks, in a new session."""
+        document = self.store.find(name)
+        signer, epoch = self._writer_of(name)
+        moved = resign(document, edits, signer, epoch, into_session=_new_session())
+        self.outbox(name).replace(edits, moved)
+        self._hold_back(name, edits, moved)
+
+    def _writer_of(self, name: str) -> tuple[Signer, int]:
+        signer, epoch = self.author()
+        # If we have lost the right to write, the edits must stay until the program discards them.
+        return signer, self._authors.last_writable_epoch(name, signer.public_key, epoch)
+
     def _sign_again(self, draft: Document, document: Document) -> None:
         """Repeat a draft's unconfirmed edits in the document that replaces the draft."""
-        tracked = self._track(document.name)
+        name = document.name
+        tracked = self._track(name)
         session = draft.rules.session
+        unsafe = tracked.outbox.unsafe()
+        earlier = {edit for edit in unsafe if decode_operation_header(edit.body).session != session}
+        too_old = self._too_old(name, [edit for edit in unsafe if edit in earlier])
         # Find the edits that `document` lacks. These include all edits from this run of the
         # program, which were never sent. Don't ask `document.has` about those edits. It assumes
         # that edits with old timestamps are in the image, and would be wrong if our clock is
         # behind.
-        missing = [
-            edit
-            for edit in tracked.outbox.unsafe()
-            if decode_operation_header(edit.body).session == session or not document.has(edit)
-        ]
+        included = set(filter(document.has, earlier)).difference(too_old)
+        missing = [edit for edit in unsafe if edit not in included]
         dropped = set(draft.operations()).difference(missing)
         lost_count = sum(not document.has(edit) for edit in dropped)
         if lost_count:
-            _log.warning("the cluster's backup lacked %d edits of %r", lost_count, document.name)
-        signer, epoch = self.author()
-        # If we have lost the right to write, the edits must stay until the program discards them.
-        epoch = self._authors.last_writable_epoch(document.name, signer.public_key, epoch)
+            _log.warning("the cluster's backup lacked %d edits of %r", lost_count, name)
+        signer, epoch = self._writer_of(name)
         # A repeated edit normally keeps its original epoch. But if our key has changed or the
         # cluster was restored, that epoch may not list our key. We then use `epoch`.
         is_same_key = all(edit.author == signer.public_key for edit in missing)
-        keeps_epochs = is_same_key and not tracked.is_foreign
-        new_epoch = None if keeps_epochs else epoch
-        before_restore = draft if tracked.is_foreign else None
         repeated = resign(
-            document, missing, signer, new_epoch, session, before_restore=before_restore
+            document,
+            missing,
+            signer,
+            None if is_same_key and not tracked.is_foreign else epoch,
+            session,
+            before_restore=draft if tracked.is_foreign else None,
+            into_session=_new_session() if too_old else None,
         )
         tracked.outbox.replace(missing, repeated)
+        self._hold_back(name, missing, repeated)
 
-    def _rewrite(self, name: str, gone: list[bytes], waiting: Sequence[Operation] = ()) -> None:
-        """Save the whole document again, and update the saved outbox.
+    def _hold_back(self, name: str, old: Sequence[Operation], new: Sequence[Operation]) -> None:
+        """Note that `new` has replaced `old`. The members may get it only after it is saved."""
+        tracked = self._track(name)
+        tracked.never_sent.difference_update(map(Operation.hash, old))
+        tracked.never_sent.update(map(Operation.hash, new))
+        tracked.is_held_back = True
 
-        The hashes in `gone` are removed from the outbox. The operations in `waiting` are added.
-        """
+    def _release(self, name: str) -> None:
+        """Begin to send the edits that were held back, if we can."""
+        tracked = self._track(name)
+        if not tracked.is_held_back or self._is_draft(name) or not self.members.connected():
+            return
         if self._file is not None:
-            self._file.drop_queued(name)
-            waiting_hashes = [operation.hash() for operation in waiting]
-            self._file.replace(self.store.find(name).to_dump(), gone, waiting_hashes)
+            self._file.note_waiting(tracked.never_sent & _hashes(tracked.outbox.unsafe()))
+        tracked.never_sent.clear()
+        # If the file went on saying "never sent", a later run could count an increment twice.
+        if self._file is not None and not self._file.save():
+            tracked.is_behind = True
+            return
+        tracked.is_held_back = False
+        for member in self.members.connected():
+            self._begin_sync(member, name)
+        self.sender.send(name, tracked.outbox.unsafe())
+
+    def _beyond_gaps(self, name: str) -> list[Operation]:
+        """The edits in the outbox that the copy lacks, because a predecessor is missing."""
+        return list(filterfalse(self.store.find(name).has, self.outbox(name).unsafe()))
+
+    def _close_gaps(self, name: str) -> None:
+        """Once the members have sent all that they have, go on without the lost edits."""
+        is_in_sync = len(list(self.members_in_sync(name))) >= self.sync_quorum
+        if not is_in_sync or not self._may_send(name) or name in self.edits:
+            return
+        self._track(name).has_gaps = False
+        document = self.store.find(name)
+        unsafe = self.outbox(name).unsafe()
+        for operation in self._beyond_gaps(name):
+            document.receive(operation)
+        document.drop_held()
+        self._move(name, self._beyond_gaps(name))
+        self._rewrite(name, unsafe)
+        self._release(name)
+
+    def _rewrite(self, name: str, unsafe_before: Sequence[Operation] = ()) -> None:
+        """Save the whole document again, with its outbox."""
+        if self._file is not None:
+            tracked = self._track(name)
+            dump = self.store.find(name).to_dump()
+            operations = (*dump.operations, *self._beyond_gaps(name))
+            self._file.rewrite(msgspec.structs.replace(dump, operations=operations))
+            self._file.note_done(_hashes(unsafe_before))
+            waiting = _hashes(tracked.outbox.unsafe())
+            self._file.note_waiting(waiting - tracked.never_sent)
+            self._file.note_waiting(waiting & tracked.never_sent, is_never_sent=True)
         self._changed(name)
+
+    def _save_everything(self) -> None:
+        for name in list(self.store.names()):
+            self._rewrite(name)
 
     def _voters(self) -> Voters:
         record = self._hooks.checker.records.current
         keys = [member.identity for member in record.members]
         return Voters(record.epoch, scope_of(self._hooks.genesis, record), keys, record.trust)
 
-    def _restore(self, waiting: frozenset[bytes]) -> None:
-        """Refill the outboxes with the operations that were unconfirmed at the last close."""
-        for document in self.store:
-            for operation_hash in document.graph.hashes:
-                operation = (
-                    document.operation(operation_hash) if operation_hash in waiting else None
-                )
-                if operation is not None:
-                    self.outbox(document.name).add(operation)
-
     def _on_change(self, member: int, up: bool) -> None:
         if not up:
             self.exchanges.remove(member)
             self.source.remove(member)
+            if isinstance(self._catalog, DeviceCatalog):
+                self._catalog.disconnected(member)
             return
         self.exchanges.add(member)
         self.exchanges.reset_inflow(member)
         self._subscribe(member)
-        names = sorted(self._open_names())
+        if isinstance(self._catalog, DeviceCatalog):
+            self._catalog.connected(member)
+        if self._watches:
+            self._send_prefixes(member)
+        names = sorted(self._open)
         if names:  # a read or a download may have failed because no member was connected
             self._wakeup.set()
         for name in names:
             self._begin_sync(member, name)
-            self.sender.request_receipts(name, self.outbox(name).unsafe(), member)
+            if self._tracked[name].is_held_back:
+                self._ask_log(name)
+            else:
+                self.sender.request_receipts(name, self.outbox(name).unsafe(), member)
 
     def _begin_sync(self, member: int, name: str) -> None:
-        if not self._track(name).is_foreign:
+        if not self._is_paused(name):
             self.members.send(member, encode_gossip(Open(name)))
             self.exchanges.begin(member, name)
 
@@ -750,6 +995,13 @@ class Synchronizer:
                 self._on_receipt(message)
             case ImagePart():
                 self._fetcher.take(member, message)
+            case Created():
+                for watch in self._watches:
+                    watch.note_created()
+            case DeviceAnswer() if isinstance(self._catalog, DeviceCatalog):
+                self._catalog.take(member, message)
+            case EpochNotice() if self._hooks.device is not None:
+                self._hooks.on_notice(member, message)
             case Denied(name, reason, text):
                 tracked = self._find_open(name)
                 if reason == READ_DENIED and tracked is not None:
@@ -759,7 +1011,7 @@ class Synchronizer:
 
     def _on_heads(self, member: int, message: Heads) -> None:
         for name in self.exchanges.behind(message):
-            if self._find_open(name) is not None and not self._is_draft(name):
+            if name in self._open and self._may_send(name):
                 self.source.note_ahead(member)
                 self.exchanges.begin(member, name)
 
@@ -770,7 +1022,7 @@ class Synchronizer:
         size_bytes = len(encode_gossip(message))
         tracked = self._find_open(name)
         # Drop documents that we never opened. Otherwise a member could fill our memory with them.
-        if tracked is None or tracked.is_foreign:
+        if tracked is None or self._is_paused(name):
             self.exchanges.dropped(member, size_bytes)
             return
         document = self.store.find(name)
@@ -782,17 +1034,36 @@ class Synchronizer:
         # signatures would look valid.
         if not document.incarnation:
             message = msgspec.structs.replace(message, operations=())
+        if not all(self._is_known(name, edit.author) for edit in message.operations):
+            tracked.is_behind = True  # the author may be a device, which only the log can confirm
         if self._authors.policy is not None:
             message = msgspec.structs.replace(message, operations=self._vouched(member, message))
         heard = self.exchanges.receive(member, message, size_bytes, now_ms())
         if heard.applied:
             self.source.note_delivery(member)
+            self._check_time(document, tracked)
         self._store_received(name, heard.applied)
         self._changed(name)
         if message.summary is not None and message.summary.compactions > document.compactions:
             tracked.is_behind = True  # the member claims to have a newer image, so ask the log
         for epoch in document.held.epochs():
             self._hooks.heard_of(epoch)
+
+    def _is_known(self, name: str, author: bytes) -> bool:
+        return bool(self._authors.name_of(author) or self._authors.device_of(name, author))
+
+    def _check_time(self, document: Document, tracked: TrackedDocument) -> None:
+        newest = document.graph.links(len(document.graph) - 1)
+        ahead_ms = stamp_of(newest.dot) - _unix_ms()
+        if ahead_ms > AHEAD_MS_MAX and not tracked.has_warned_of_time:
+            tracked.has_warned_of_time = True
+            _log.warning(
+                "an edit of %r by %s is dated %d days ahead, so it wins against concurrent writes: "
+                "check the clocks of both machines",
+                document.name,
+                document.device_of(newest.author) or document.client_of(newest.author),
+                ahead_ms // 86_400_000,
+            )
 
     def _vouched(self, member: int, message: SyncMessage) -> tuple[Operation, ...]:
         """Filter a message's operations, in a cluster that is run by several sites.
@@ -806,15 +1077,14 @@ class Synchronizer:
         """
         authors = self._authors
         sender = self._hooks.checker.peers[member].identity
-        signer, _ = self.author()
-        ours = authors.site_of(signer.public_key)
+        ours = self._own_site()
         kept = []
         for operation in message.operations:
-            site = authors.site_of(operation.author)
+            site = authors.site_of_author(message.document, operation.author)
             if site is None:  # unknown author: fetch the epoch's record, and wait for a resend
                 with suppress(msgspec.DecodeError):
                     self._hooks.heard_of(decode_operation_header(operation.body).epoch)
-            elif site == ours or authors.vouches(sender, operation.author):
+            elif site == ours or authors.vouches(sender, site):
                 kept.append(operation)
         return tuple(kept)
 
@@ -829,7 +1099,9 @@ class Synchronizer:
             return
         if self._file is not None:
             operations = map(self.store.document(name).operation, applied)
-            self._file.queue(name, (operation for operation in operations if operation is not None))
+            self._file.add_received(
+                name, (operation for operation in operations if operation is not None)
+            )
         self._changed(name)
 
     def _on_receipt(self, receipt: Receipt) -> None:
@@ -841,14 +1113,18 @@ class Synchronizer:
         elif outbox.receive(receipt):
             self.sender.note_safe()
             if self._file is not None:
-                self._file.safe([receipt.operation])
+                self._file.note_done([receipt.operation])
             self._changed(receipt.document)
 
     def _all_changed(self) -> None:
         for name in self._listeners:
             self._changed(name)
+        for watch in self._watches:
+            watch.wake()
 
     def _changed(self, name: str) -> None:
+        for watch in self._watches:
+            watch.note_change(name)
         for event in self._listeners.get(name, ()):
             event.set()
 
@@ -866,6 +1142,8 @@ class Synchronizer:
                 checked_s = time.monotonic()
                 self._sync_in_background()
                 self.sender.repeat_overdue(self._tracked)
+                for name in [name for name in self._open if self._tracked[name].has_gaps]:
+                    self._close_gaps(name)
                 if any(tracked.is_behind for tracked in self._tracked.values()):
                     self._wakeup.set()
             if self._file is not None:
@@ -873,7 +1151,15 @@ class Synchronizer:
 
 
 def _with_new_session(rules: Rules) -> Rules:
-    return replace(rules, session=secrets.randbelow(STAMP_MAX))
+    return replace(rules, session=_new_session())
+
+
+def _new_session() -> int:
+    return secrets.randbelow(STAMP_MAX)
+
+
+def _hashes(operations: Iterable[Operation]) -> set[bytes]:
+    return set(map(Operation.hash, operations))
 
 
 def _unix_ms() -> int:

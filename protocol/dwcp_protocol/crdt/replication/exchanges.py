@@ -34,7 +34,13 @@ from dwcp_protocol.crdt.replication import sync
 from dwcp_protocol.crdt.replication.sync import SyncState
 from dwcp_protocol.crdt.store import DocumentStore
 from dwcp_protocol.limits import Backoff, transfer_ms
-from dwcp_protocol.messages.documents.gossip import Heads, Processed, Push, encode_gossip
+from dwcp_protocol.messages.documents.gossip import (
+    OPENED_MAX,
+    Heads,
+    Processed,
+    Push,
+    encode_gossip,
+)
 from dwcp_protocol.messages.documents.operations import Operation, SyncMessage
 from dwcp_protocol.messages.signing import ZERO_HASH
 
@@ -43,7 +49,7 @@ Link = int
 
 WINDOW_BYTES: Final = 4 * 1024 * 1024
 REPORT_BYTES: Final = 16 * 1024
-EXCHANGES_MAX: Final = 4096
+EXCHANGES_MAX: Final = OPENED_MAX
 """The maximum number of exchanges per link.
 
 If there are more, we drop the exchange that has been idle longest. The only cost is that the next
@@ -128,6 +134,8 @@ class Exchanges:
         self._wake = wake
         self._links: dict[Link, _Outflow] = {}
         self._inflow: dict[Link, _Inflow] = {}
+        self._retrying: dict[Link, None] = {}
+        """The links that may have a retry timer. In a fleet, most have none."""
 
     def add(self, link: Link) -> None:
         """Start to send over a link. Messages sent over an earlier connection are forgotten."""
@@ -140,6 +148,7 @@ class Exchanges:
     def remove(self, link: Link) -> None:
         """Stop sending over a link."""
         self._links.pop(link, None)
+        self._retrying.pop(link, None)
 
     def forget(self, link: Link) -> None:
         """Drop everything about a link that will never be used again."""
@@ -157,7 +166,7 @@ class Exchanges:
     @property
     def is_waiting(self) -> bool:
         """True if a retry timer is running. If not, the next call to `tick` can wait RETRY_MS."""
-        return any(outflow.retrying for outflow in self._links.values())
+        return bool(self._retrying)
 
     def find(self, link: Link, name: str) -> Exchange | None:
         """Return the exchange about a document, or None if there was none yet."""
@@ -254,7 +263,7 @@ class Exchanges:
         for reason in refused:
             self.counts[reason] += 1
         if not isinstance(message, Push):
-            self._update_timers(outflow, message.document, document, exchange, now_ms)
+            self._update_timers(link, message.document, document, exchange, now_ms)
             self._schedule(link, outflow, message.document)
         return DocumentUpdate(message.document, result.applied, refused)
 
@@ -320,18 +329,21 @@ class Exchanges:
             exchange.due_ms = None
         # A stream of pushes must not keep postponing the retry of a repair.
         if message is not None:
-            self._update_timers(self._links[link], name, document, exchange, now_ms)
+            self._update_timers(link, name, document, exchange, now_ms)
         return message
 
     def tick(self, now_ms: int) -> None:
         """Restart the exchanges whose messages were lost."""
-        for link, outflow in self._links.items():
+        for link in list(self._retrying):
+            outflow = self._links[link]
             for name in list(outflow.retrying):
                 exchange = outflow.exchanges.get(name)
                 if exchange is None or exchange.due_ms is None:
                     del outflow.retrying[name]
                 elif exchange.due_ms <= now_ms:
                     self._retry(link, outflow, name, exchange)
+            if not outflow.retrying:
+                del self._retrying[link]
 
     def _retry(self, link: Link, outflow: _Outflow, name: str, exchange: Exchange) -> None:
         exchange.due_ms = None
@@ -359,12 +371,15 @@ class Exchanges:
         self._wake(link)
 
     def _update_timers(
-        self, outflow: _Outflow, name: str, document: Document, exchange: Exchange, now_ms: int
+        self, link: Link, name: str, document: Document, exchange: Exchange, now_ms: int
     ) -> None:
         """Stop the retry timer if the exchange is finished. Otherwise make sure that it runs."""
+        outflow = self._links[link]
         if sync.has_all_of_peer(document, exchange.state):
             exchange.due_ms = None
             outflow.retrying.pop(name, None)
+            if not outflow.retrying:
+                self._retrying.pop(link, None)
             if exchange.since_ms is not None:
                 self.convergence_ms.append(max(0, now_ms - exchange.since_ms))
                 exchange.since_ms = None
@@ -375,6 +390,7 @@ class Exchanges:
         if exchange.due_ms is None:
             exchange.due_ms = now_ms + RETRY.wait_ms(exchange.tries)
         outflow.retrying[name] = None
+        self._retrying[link] = None
 
 
 def _take_pushes(document: Document, hashes: list[bytes]) -> tuple[Operation, ...]:

@@ -18,7 +18,9 @@ from msgspec import Meta, Struct
 
 from dwcp_protocol.messages.constants import IMAGE_BYTES_MAX, MAX_HEADS
 from dwcp_protocol.messages.decoders import decoder_of
+from dwcp_protocol.messages.documents.devices import DeviceAnswer, DeviceQuery
 from dwcp_protocol.messages.documents.operations import DocumentName, Receipt, SyncMessage
+from dwcp_protocol.messages.hello import EpochNotice
 from dwcp_protocol.messages.signing import (
     SIGNATURE_BYTES,
     ZERO_HASH,
@@ -32,8 +34,12 @@ from dwcp_protocol.messages.signing import (
 
 ANNOUNCED_MAX: Final = 256
 """The maximum number of documents in one `Heads`."""
-OPENED_MAX: Final = 4096
-"""The maximum number of documents that one connection may open."""
+OPENED_MAX: Final = 32_768
+"""How many documents one connection may open. The documents' share has no room for more."""
+OPENED_IN_VERSION_2_MAX: Final = 4096
+"""The limit of the members of release 0.3.0."""
+DEVICE_OPENED_MAX: Final = 64
+FOLLOWED_MAX: Final = 64
 CLAIMS_MAX: Final = 1024
 IMAGE_PART_BYTES: Final = 262_144
 MAY_NOT_READ: Final = "this client may not read the document"
@@ -72,6 +78,16 @@ class Subscribe(Struct, frozen=True, array_like=True, tag="doc-subscribe"):
     """
 
     is_source: bool
+
+
+class Follow(Struct, frozen=True, array_like=True, tag="doc-follow"):
+    """A client asks to hear of new documents with these prefixes, and of no others."""
+
+    prefixes: Annotated[tuple[AnyName, ...], Meta(max_length=FOLLOWED_MAX)]
+
+
+class Created(Struct, frozen=True, array_like=True, tag="doc-created"):
+    """A document with a followed prefix was created. The client asks the log for the names."""
 
 
 class Push(SyncMessage, frozen=True, array_like=True, tag="doc-push"):
@@ -142,10 +158,32 @@ class Denied(Struct, frozen=True, array_like=True, tag="doc-denied"):
     message: Annotated[str, Meta(max_length=1024)]
 
 
-ClientGossip = Open | Close | SyncMessage | Processed | Claim | ImageRequest | Subscribe | Push
+ClientGossip = (
+    Open
+    | Close
+    | SyncMessage
+    | Processed
+    | Claim
+    | ImageRequest
+    | Subscribe
+    | Push
+    | Follow
+    | DeviceQuery
+)
 """Sent by a client to a replica."""
-ReplicaGossip = SyncMessage | Processed | Receipt | Denied | ImagePart | Push | Heads
-"""Sent by a replica to a client."""
+ReplicaGossip = (
+    SyncMessage
+    | Processed
+    | Receipt
+    | Denied
+    | ImagePart
+    | Push
+    | Heads
+    | Created
+    | DeviceAnswer
+    | EpochNotice
+)
+"""Sent by a replica to a client. Only devices get the last two."""
 
 _TOKEN: Final = re.compile(r"DWCP ([0-9a-f]{64}) ([0-9]{1,16}) ([0-9a-f]{128})")
 _encoder = msgspec.msgpack.Encoder()

@@ -59,8 +59,7 @@ class DocumentSettings(Struct, frozen=True, array_like=True):
     - `rules` choose the conflict strategies.
     - `retention_s`: how many seconds an edit stays in a document's history (0: one week). If the
       history grows large, members delete edits sooner. The document's content is not affected.
-    - `author_bytes`: the maximum size of one author's edits in all documents together (0: no
-      limit). Above this size, members refuse new edits from that client.
+    - `author_bytes`: leave it at 0. Only the members of release 0.3.0 use it.
     """
 
     rules: Rules = ()

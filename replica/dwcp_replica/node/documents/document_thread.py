@@ -24,27 +24,31 @@ import logging
 import threading
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Collection, Coroutine, Hashable, Sequence
+from collections.abc import Callable, Collection, Coroutine, Hashable
 from concurrent.futures import Future, InvalidStateError, ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
+
+from msgspec import structs
 
 from dwcp_protocol.cluster.backup import Versions, Witness
 from dwcp_protocol.cluster.gossip import GossipMessage
-from dwcp_protocol.crdt import Operation
 from dwcp_protocol.crdt.replication.exchanges import Link
 from dwcp_protocol.keys import document_key
+from dwcp_protocol.messages.documents.devices import DeviceAnswer, DeviceQuery, DevicesSeen
 from dwcp_protocol.messages.documents.gossip import ClientGossip, encode_gossip
 from dwcp_protocol.messages.documents.operations import Receipt
 from dwcp_protocol.messages.documents.strategies import StrategyRule
 from dwcp_protocol.messages.envelope import Envelope
 from dwcp_protocol.messages.operations import DocumentRequest
 from dwcp_protocol.messages.records import EpochRecord
-from dwcp_protocol.messages.signing import Signer
-from dwcp_replica.api.host import DocumentsBusyError
+from dwcp_protocol.messages.rights import ClientRights
+from dwcp_protocol.messages.signing import SIGNATURE_BYTES, Signer
+from dwcp_replica.api.host import DeviceGrant, DocumentsBusyError
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.documents.gossip import CLIENTS
+from dwcp_replica.node.documents.device_reporter import DeviceReporter
 from dwcp_replica.node.documents.frontier_voter import FrontierVoter, FrontierVotes
 from dwcp_replica.node.documents.job_queue import TURN_S, Job, JobQueue
 from dwcp_replica.node.documents.member_documents import MemberDocuments
@@ -53,6 +57,7 @@ from dwcp_replica.store.backup.documents import Holding, holdings_of, witness_of
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.kv.tables import DocumentChange
 from dwcp_replica.store.layout import encode
+from dwcp_replica.store.member_operations import member_envelope
 
 REQUEST_BYTES: Final = 8192
 """In the queue, each HTTP request counts as this many bytes."""
@@ -79,6 +84,13 @@ class Waker(Protocol):
     def wake(self, member: int) -> None:
         """Signal that frames for this member are ready."""
         ...
+
+
+class _Device(NamedTuple):
+    """The owner of a device's jobs. `fleet` is the same for all devices of a client or a site."""
+
+    name: str
+    fleet: Hashable
 
 
 class _Lane:
@@ -171,6 +183,9 @@ class DocumentThread:
         self._clients: dict[Link, Hashable] = {}
         self._next_link = CLIENTS
         self._dropped_bytes: Counter[Link] = Counter()
+        self._submit = submit
+        self._signer = member.signer
+        self._reporter = DeviceReporter(keys, self._report)
         self.frontier_voter = FrontierVoter(
             member, self._agreed, partial(_post, self._main_loop, submit), metrics
         )
@@ -201,6 +216,7 @@ class DocumentThread:
         # Sync with the key-value store first, so that we sign no receipts based on outdated
         # information about deletions and compactions.
         self._read_agreed(None)
+        self._signer = signer
         _post(self._loop, self.member.enter, record, me, signer)
 
     async def hand_over(self) -> bool:
@@ -218,11 +234,9 @@ class DocumentThread:
         if not isinstance(request, DocumentRequest):
             if (keys := self._keys()) is not None:
                 name = request.document
-                table = keys.frontiers
-                newest = table.registry().incarnation
-                _post(self._loop, self.member.follow, name, table.agreed(name), newest)
+                newest = keys.frontiers.registry().incarnation
+                _post(self._loop, self.member.follow, name, keys.document(name), newest)
             return
-        self.member.quotas.follow(self._keys())
         size_bytes = sum(map(len, request.operations))
         self._offer(_LOG, partial(self.member.deliver, request), size_bytes)
 
@@ -261,10 +275,12 @@ class DocumentThread:
 
     # --- clients (api.host.DocumentService) -----------------------------------------------------
 
-    def join(self, client: bytes, wake: Callable[[], None]) -> Link | None:
-        """Add a client's connection. Returns its number, or None if the client's queue is full."""
+    def join(self, client: bytes, wake: Callable[[], None], device: str = "") -> Link | None:
+        """Add a connection. Returns its number, or None if its owner's queue is full."""
         owner = self._owner(client)
-        if not self.queue.fits(owner, 0):
+        if device:
+            owner = _Device(device, ("fleet", owner))
+        if not self._fits(owner, 0):
             return None
         self._next_link += 1
         self._clients[self._next_link] = owner
@@ -301,17 +317,54 @@ class DocumentThread:
             return False
         return keys.access.covers(client, document_key(document), b"", write=write)
 
-    def within_quota(self, operations: Sequence[Operation]) -> tuple[Operation, ...]:
-        """Return the operations that fit their authors' quotas."""
-        self.member.quotas.follow(self._keys())
-        return self.member.quotas.within(operations)
+    def may_edit(self, author: bytes, document: str) -> bool:
+        """True if this is the current key of a client or a device that may write the document."""
+        if self.allows(author, document, write=True):
+            return True
+        keys = self._keys()
+        return keys is not None and keys.devices.may_edit(author, document)
 
-    def rights(self, client: bytes) -> bytes | None:
-        """Return the client's encoded rights, or None during a state transfer."""
+    def rights(self, client: bytes) -> ClientRights | None:
+        """Return the client's rights, or None during a state transfer."""
+        keys = self._keys()
+        return None if keys is None else keys.access.of(client).rights
+
+    @property
+    def has_state(self) -> bool:
+        """False during a state transfer."""
+        return self._keys() is not None
+
+    def device_grant(self, device: str, key: bytes) -> DeviceGrant | None:
+        """Return None unless a current client has enrolled the device with this key."""
+        keys = self._keys()
+        enrolled = None if keys is None else keys.devices.get(device)
+        if keys is None or enrolled is None or enrolled.key != key:
+            return None
+        client = keys.access.named(enrolled.client)
+        return DeviceGrant(client.key, client.rights) if client.key else None
+
+    def had_key(self, device: str, key: bytes, document: str) -> bool:
+        """True if the document belongs to this device, and the device has had this key."""
+        listed = self.member.authors.device_of(document, key)
+        return listed is not None and listed.name == device
+
+    def note_seen(self, device: str) -> None:
+        """Note that a device is connected, and may need its documents."""
+        self._reporter.note(device)
+
+    def _report(self, report: DevicesSeen) -> None:
+        self._submit(member_envelope(self.member.rules.genesis, self._signer, report))
+
+    def answer(self, query: DeviceQuery) -> DeviceAnswer | None:
+        """Sign what the log says about a document or the strategies."""
         keys = self._keys()
         if keys is None:
             return None
-        return encode(keys.access.of(client).rights)
+        content = keys.document(query.document) if query.document else keys.strategies.settings
+        newest = keys.frontiers.registry().incarnation
+        answer = DeviceAnswer(query, encode(content), newest, bytes(SIGNATURE_BYTES))
+        sig = self._signer.sign(answer.signing_bytes(self.member.rules.genesis))
+        return structs.replace(answer, sig=sig)
 
     def count(self) -> int:
         """The number of documents."""
@@ -381,7 +434,8 @@ class DocumentThread:
         agreed = FrontierVotes.of(keys, names)
         if names is None:
             newest = keys.frontiers.registry().incarnation
-            _post(self._loop, self.member.follow_all, dict(agreed.frontiers), newest)
+            devices = keys.devices.keys_by_document()
+            _post(self._loop, self.member.follow_all, dict(agreed.frontiers), devices, newest)
             # Conflicts are recorded under their strategy, even if nobody reads the documents.
             _post(self._loop, self.member.views.follow, self._rules())
         return agreed
@@ -400,14 +454,22 @@ class DocumentThread:
 
     def _offer(self, owner: Hashable, job: Job, size_bytes: int) -> bool:
         """Queue a job if it fits in its owner's share. Otherwise drop the job and return False."""
-        if not self.queue.fits(owner, size_bytes):
+        if not self._fits(owner, size_bytes):
             self._metrics.gossip_dropped.inc()
             return False
         self._put(owner, job, size_bytes)
         return True
 
+    def _fits(self, owner: Hashable, size_bytes: int) -> bool:
+        if not isinstance(owner, _Device):
+            return self.queue.fits(owner, size_bytes)
+        limits = self.member.limits
+        fits_device = self.queue.fits(owner, size_bytes, limits.device_queue_bytes)
+        return fits_device and self.queue.fits(owner.fleet, size_bytes, limits.fleet_queue_bytes)
+
     def _put(self, owner: Hashable, job: Job, size_bytes: int = 0) -> None:
-        if self.queue.put(owner, job, size_bytes):
+        fleet = owner.fleet if isinstance(owner, _Device) else None
+        if self.queue.put(owner, job, size_bytes, fleet):
             _post(self._loop, self._queued.set)
 
     async def _run_in_turn(self, owner: Hashable, work: Callable[[], Coroutine[Any, Any, T]]) -> T:

@@ -139,7 +139,7 @@ class DocumentWriter:
             if self._store.find(document.name) is document
         ]
         incarnations = {name: self._store.find(name).incarnation for name, _ in rows}
-        return self._on_thread(partial(self.file.append, rows, (), incarnations))
+        return self._on_thread(partial(self.file.append, rows, incarnations))
 
     def _on_thread(self, write: Callable[[], None]) -> asyncio.Future[None]:
         return asyncio.get_running_loop().run_in_executor(self._thread, write)

@@ -68,6 +68,12 @@ STEPS_PER_ROUND_MIN: Final = 5
 """Without progress, the pause between steps doubles until only this many fit into a round."""
 INSTALLED_AT_ONCE_BYTES: Final = 4 * 1_048_576
 """Documents are rebuilt and saved in groups of about this size. Edits wait during a rebuild."""
+IMPATIENT_ROUNDS: Final = 60
+"""If a vote to forget sessions has stalled, this many rounds pass before we try another.
+
+Such a vote needs every member. While one is silent, waiting for it at each document would keep the
+compaction from keeping up with a fleet.
+"""
 _CLOCK: Final = ""
 """A fake document name. The member saves its running time under it, next to the documents' ages."""
 
@@ -107,6 +113,8 @@ class _Attempt:
     is_joined: bool = False
     """True if we took up the document because of other members' votes."""
     rounds: int = 0
+    forgets: bool = False
+    """True if our last vote was for an image that forgets sessions."""
     proposed: _Heads | None = None
     considered: tuple[compaction.Due, _Proposals] | None = None
     """What we knew when we last voted in this round."""
@@ -130,6 +138,10 @@ class _Attempt:
             for (heads, forgets), digest in self.digests.items()
             if heads in self.accepted
         }
+        self.reconsider()
+
+    def reconsider(self) -> None:
+        """Let `accept` return the same frontiers again."""
         self.considered = None
         self.accepted.clear()
         self.followed.clear()
@@ -263,6 +275,9 @@ class FrontierVoter:
         self._in_flight: dict[int, tuple[tuple[str, Frontier], ...]] = {}
         """Our votes that wait for the log, by their request's stamp."""
         self._unsent: list[tuple[str, Frontier]] = []
+        self._keeping: set[str] = set()
+        """The documents on which a member has voted for an image that forgets no session."""
+        self._impatient_rounds = 0
         self._stamp_at_round = 0
         self._turn_end_s = 0.0
         self._fetcher = ImageFetcher(documents.gossip.send_control)
@@ -320,8 +335,11 @@ class FrontierVoter:
         self._attempts = {}
         self._choose(earlier, now_s)
         self._join(earlier, now_s)
+        self._impatient_rounds = max(0, self._impatient_rounds - 1)
         for attempt in self._attempts.values():
             attempt.start_round()
+            if attempt.forgets and attempt.rounds > compaction.STALLED_ROUNDS:
+                self._impatient_rounds = IMPATIENT_ROUNDS
         await self._vote_on_attempts(now_s)
 
     async def step(self, agreed: FrontierVotes, now_s: float) -> bool:
@@ -418,10 +436,13 @@ class FrontierVoter:
             stamp: vote for stamp, vote in self._in_flight.items() if stamp > self._own.stamp_ms
         }
         self._proposals = {}
+        self._keeping = set()
         for member, stored in agreed.votes.items():
             for name, frontier in stored.votes:
                 if name in store and self._lacks(name, frontier):
                     self._proposals.setdefault(store.find(name), {})[member] = frontier.heads
+                    if not frontier.forgets:
+                        self._keeping.add(name)
 
     async def _vote_on_attempts(self, now_s: float) -> None:
         # If the log is slow, only the first documents get a vote. Joining comes first, because it
@@ -447,10 +468,14 @@ class FrontierVoter:
         self._send_batch()
 
     async def _vote(self, document: Document, attempt: _Attempt, due: compaction.Due) -> None:
+        is_hopeless = self._impatient_rounds > 0 or document.name in self._keeping
+        if attempt.forgets and is_hopeless:
+            attempt.reconsider()
         for heads in attempt.accept(document, due, self._proposals.get(document, {})):
             # Always compute the image ourselves instead of trusting another member's digest. If a
             # liar's image won the vote, it would replace the document's content forever.
-            forgets = compaction.may_forget(document, heads, attempt.rounds)
+            forgets = not is_hopeless and compaction.may_forget(document, heads, attempt.rounds)
+            attempt.forgets = forgets
             if (heads, forgets) not in attempt.digests:
                 attempt.image = await compute_image(document, heads, forgets=forgets)
                 attempt.digests[heads, forgets] = image_digest(attempt.image)

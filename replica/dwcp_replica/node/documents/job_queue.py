@@ -4,6 +4,7 @@ Each job has an owner, such as the client or member that caused it. Two rules ke
 crowding out the others:
 
 - Each owner may queue only a limited number of bytes. The caller checks this with `fits`.
+  A device's bytes also count for its *fleet*, because a client can enroll many devices.
 - The next job comes from the owner that has used the least processor time so far.
 """
 
@@ -31,20 +32,23 @@ class JobQueue:
         self.bytes = 0
         self._share_bytes = share_bytes
         self._lock = threading.Lock()
-        self._jobs: FairQueue[Hashable, tuple[Job, int]] = FairQueue()
+        self._jobs: FairQueue[Hashable, tuple[Job, int, Hashable]] = FairQueue()
         self._held_bytes: Counter[Hashable] = Counter()
 
-    def fits(self, owner: Hashable, size_bytes: int) -> bool:
+    def fits(self, owner: Hashable, size_bytes: int, share_bytes: int | None = None) -> bool:
         """True if the owner has room for a job of this size, or has no queued jobs at all."""
         held_bytes = self._held_bytes[owner]
-        return not held_bytes or held_bytes + size_bytes + JOB_BYTES <= self._share_bytes
+        return not held_bytes or held_bytes + size_bytes + JOB_BYTES <= (
+            share_bytes or self._share_bytes
+        )
 
-    def put(self, owner: Hashable, job: Job, size_bytes: int) -> bool:
+    def put(self, owner: Hashable, job: Job, size_bytes: int, fleet: Hashable = None) -> bool:
         """Queue a job, even if it does not fit. Returns True if the queue was empty."""
         with self._lock:
             was_empty = not self._jobs
-            self._jobs.put(owner, (job, size_bytes + JOB_BYTES))
-            self._held_bytes[owner] += size_bytes + JOB_BYTES
+            self._jobs.put(owner, (job, size_bytes + JOB_BYTES, fleet))
+            for payer in (owner, fleet):
+                self._held_bytes[payer] += size_bytes + JOB_BYTES
             self.bytes += size_bytes + JOB_BYTES
         return was_empty
 
@@ -62,8 +66,11 @@ class JobQueue:
         return job
 
     def _pop(self) -> tuple[Hashable, Job]:
-        owner, (job, size_bytes) = self._jobs.pop(0)
-        self._held_bytes[owner] -= size_bytes
+        owner, (job, size_bytes, fleet) = self._jobs.pop(0)
+        for payer in (owner, fleet):
+            self._held_bytes[payer] -= size_bytes
+            if not self._held_bytes[payer]:
+                del self._held_bytes[payer]
         self.bytes -= size_bytes
         return owner, job
 

@@ -39,6 +39,7 @@ from dwcp_protocol.crdt.authors import EpochAuthors
 from dwcp_protocol.crdt.document_state import Contested
 from dwcp_protocol.crdt.replication.exchanges import RETRY_MS, DocumentUpdate, Link
 from dwcp_protocol.limits import Allowance
+from dwcp_protocol.messages.documents.devices import DeviceKeys, DeviceQuery, DocumentInfo
 from dwcp_protocol.messages.documents.frontiers import Frontier
 from dwcp_protocol.messages.documents.gossip import (
     CLAIMS_MAX,
@@ -46,6 +47,7 @@ from dwcp_protocol.messages.documents.gossip import (
     ClientGossip,
     Close,
     Denied,
+    Follow,
     Heads,
     Open,
     Push,
@@ -136,7 +138,7 @@ class MemberDocuments:
         self._held_back: set[Link] = set()
         self._agreed_numbers: dict[str, int] = {}
         """How many times each document has been compacted, according to the log."""
-        self.quotas = Quotas(self.store)
+        self.quotas = Quotas(self.store, self.authors)
         self._receipt_waiters = ReceiptWaiters(self.gossip, self._receipt, self._send_receipt)
         self._holders: dict[bytes, set[bytes]] = {}
         """The peers (by public key) that have confirmed each operation that `hand_over` offers."""
@@ -154,7 +156,7 @@ class MemberDocuments:
         for document in loaded.store:
             self.store.put(document)
             self.gossip.renewed(document.name)
-            self.quotas.renew(document)
+            self.quotas.measure(document)
             # `ages` records when operations arrived. Drop the entries for operations that were
             # damaged on disk. These operations will be fetched again and treated as new.
             marks = ages.get(document.name, ())
@@ -189,19 +191,19 @@ class MemberDocuments:
         for update in self.gossip.epoch_known(record.epoch):
             self._schedule_save(update)
 
-    def follow_all(self, frontiers: Mapping[str, Frontier], newest: int) -> None:
+    def follow_all(
+        self, frontiers: Mapping[str, Frontier], devices: Mapping[str, DeviceKeys], newest: int
+    ) -> None:
         """Create the documents in `frontiers`, and delete all other documents. See `follow`."""
         for name in {*self.store.names(), *frontiers}:
-            self.follow(name, frontiers.get(name), newest)
+            self.follow(name, DocumentInfo(frontiers.get(name), devices.get(name)), newest)
 
-    def follow(self, name: str, frontier: Frontier | None, newest: int) -> None:
+    def follow(self, name: str, info: DocumentInfo, newest: int) -> None:
         """Create or delete a document to match the replicated log.
 
         `newest` is the highest incarnation that the log has given out so far.
-
-        `frontier` is what the log says about this document: its incarnation and its last
-        compaction. It is None if the document should not exist.
         """
+        frontier = info.frontier
         old = self.store.find(name)
         incarnation = frontier.incarnation if frontier else 0
         # After a restart, the documents on disk can be ahead of the log replay. Keep a document if
@@ -214,6 +216,11 @@ class MemberDocuments:
             self.gossip.reset(name, incarnation)
         if frontier is not None:
             self._agreed_numbers[name] = frontier.number
+        if info.device != self.authors.devices.get(name):
+            self.authors.note_device(name, info.device)
+            self.quotas.note_device(self.store.find(name))
+            # The device's first edits may have come too early, and were refused.
+            self.gossip.exchanges.announce(name, self.gossip.opened(name))
 
     def _forget(self, document: Document) -> None:
         name = document.name
@@ -285,6 +292,10 @@ class MemberDocuments:
                 self.gossip.close(link, document)
             case Subscribe(is_source):
                 self.gossip.subscribe(link, is_source=is_source)
+            case Follow(prefixes):
+                self.gossip.follow(link, prefixes)
+            case DeviceQuery():
+                raise AssertionError("the main loop answers queries")
             case Claim() if link >= CLIENTS:
                 self._receipt_waiters.claim(link, message)
             case Claim() | RootDigest() | Digests() | Versions() | Heads():
@@ -332,8 +343,6 @@ class MemberDocuments:
             # on any other document.
             if document_of(operation) != request.document or request.document not in self.store:
                 self._metrics.document_refused.labels("document").inc()
-            elif not self.quotas.within([operation]):
-                self._metrics.document_refused.labels("quota").inc()
             elif self._fitting(request.document, [operation]):
                 author = self._receipt_waiters.claimant(operation.hash())
                 deliver = partial(self.gossip.deliver, operation, author=author)
@@ -399,15 +408,14 @@ class MemberDocuments:
         name = message.document
         if name not in self.store or self.store.find(name).incarnation != message.incarnation:
             message = msgspec.structs.replace(message, operations=())
-        fitting = self._fitting(message.document, message.operations, link)
+        # An operation of an unknown epoch waits in memory. If anybody could be its author, a liar
+        # could fill the share. We get an honest author's operation again, in a repair.
+        known = tuple(filter(partial(self._has_known_author, name), message.operations))
+        fitting = self._fitting(name, known, link)
         if len(fitting) < len(message.operations):
-            author = message.operations[-1].author
             message = msgspec.structs.replace(message, operations=fitting)
-            if link >= CLIENTS:
-                self._metrics.refused("documents-full", author)
-                self.gossip.send_control(
-                    link, Denied(message.document, "full", self.quotas.refusal)
-                )
+        if len(fitting) < len(known) and link >= CLIENTS:
+            self._refuse(link, name, known[-1].author)
         receive = partial(self.gossip.receive, link, message, size_bytes, monotonic_ms())
         merge = self._merge_as_sync if isinstance(message, Push) else self._merge
         update = merge(message.document, receive)
@@ -416,6 +424,18 @@ class MemberDocuments:
             count = sum(not document.has(operation) for operation in message.operations)
             self._wasted.charge(link, count * CHECK_S, monotonic_ms())
 
+    def _has_known_author(self, document: str, operation: Operation) -> bool:
+        author = operation.author
+        return bool(self.authors.name_of(author) or self.authors.device_of(document, author))
+
+    def _refuse(self, link: Link, document: str, author: bytes) -> None:
+        if self.authors.device_of(document, author) and self.quotas.has_room(document):
+            self._metrics.refused("device-full", author)
+            self.gossip.send_control(link, Denied(document, "full", self.quotas.device_refusal))
+        else:
+            self._metrics.refused("documents-full", author)
+            self.gossip.send_control(link, Denied(document, "full", self.quotas.refusal))
+
     def _fitting(
         self, document: str, operations: Sequence[Operation], link: Link = CLIENTS
     ) -> tuple[Operation, ...]:
@@ -423,7 +443,8 @@ class MemberDocuments:
         stored = self.store.find(document)
         new = [operation for operation in operations if not stored.has(operation)]
         sender = self._key_of(link) if link < CLIENTS else b""
-        fitting = self.quotas.fitting(new, from_member=link < CLIENTS, sender=sender)
+        in_part = self.quotas.within_part(stored, new, from_member=link < CLIENTS)
+        fitting = self.quotas.fitting(in_part, from_member=link < CLIENTS, sender=sender)
         if len(fitting) == len(new):
             return tuple(operations)
         refused = set(new).difference(fitting)
@@ -480,7 +501,6 @@ class MemberDocuments:
             if operation is None:
                 continue  # the operation was rolled back after an internal error
             self.writer.add(document, operation, operation_hash)
-            self.quotas.add(update.document, operation)
         self.views.announce(update.document)
         self._metrics.document_operations.inc(len(update.applied))
 
@@ -505,7 +525,7 @@ class MemberDocuments:
         )
         self._schedule_save(DocumentUpdate(name, released))
         self.gossip.renewed(name)
-        self.quotas.renew(document)
+        self.quotas.measure(document)
         self.views.announce(name)
 
     async def _tick_forever(self) -> None:

@@ -231,8 +231,8 @@ class DocumentImporter:
 
     def __init__(self, chain: RecordChain, verifier: Verifier) -> None:
         self.chain = chain
-        self._authors = EpochAuthors(chain.records)
-        self.rules = Rules(chain.genesis.hash(), verifier, self._authors)
+        self.authors = EpochAuthors(chain.records)
+        self.rules = Rules(chain.genesis.hash(), verifier, self.authors)
         self.store = DocumentStore(self.rules)
         self._parts: list[BackupPart] = []
         self._logged: list[DocumentRequest] = []
@@ -246,7 +246,7 @@ class DocumentImporter:
     def follow_epochs(self) -> None:
         """Update the list of valid authors, after more epochs were read from the backup."""
         for record in self.chain.records:
-            self._authors.add(record)
+            self.authors.add(record)
         # Each edit names an epoch. If that epoch is unknown, the author cannot be checked, so the
         # edit is held back. Retry those edits, because their epochs may be known now.
         for document in self.store:

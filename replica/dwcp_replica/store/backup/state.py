@@ -270,6 +270,11 @@ class Importer:
         """The documents' agreed frontiers after the last entry."""
         return dict(self.flush().key_store.frontiers.all())
 
+    def follow_documents(self) -> dict[str, Frontier]:
+        """Let the documents accept their devices' edits, and return `frontiers`."""
+        self.documents.authors.devices = self.flush().key_store.devices.keys_by_document()
+        return self.frontiers
+
     @property
     def checkpoint(self) -> Certificate | None:
         """The certificate of the state, or None if the entries start from the initial state."""
@@ -427,7 +432,7 @@ class Importer:
         documents = self._documents
         if documents is None or not documents.is_reading:
             return
-        documents.check(self.frontiers)
+        documents.check(self.follow_documents())
         self.signers.images = documents.image_signers
         for witness, _ in documents.witnessed.values():
             if self.checkpoint is not None and witness.state == self.checkpoint.state:

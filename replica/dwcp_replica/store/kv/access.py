@@ -33,6 +33,7 @@ from dwcp_protocol.keys import KeyRights, grants_of, intervals_used
 from dwcp_protocol.messages import operations as wire
 from dwcp_protocol.messages.audit import SITE_OWNER
 from dwcp_protocol.messages.constants import GRANTS_PER_UNIT
+from dwcp_protocol.messages.documents.devices import DEVICES_VERSION
 from dwcp_protocol.messages.documents.frontiers import FrontierGetRequest
 from dwcp_protocol.messages.operations import (
     KeyOperation,
@@ -44,6 +45,7 @@ from dwcp_protocol.messages.operations import (
 from dwcp_protocol.messages.records import EpochRecord
 from dwcp_protocol.messages.rights import (
     ALL_RIGHTS,
+    DELETE_KEY,
     MACHINE_KEY,
     NO_RIGHTS,
     ClientRights,
@@ -57,9 +59,12 @@ from dwcp_replica.store.meter import WorkMeter
 class Caller(KeyRights):
     """A client of the current epoch, with its rights in a form that is fast to check."""
 
-    def __init__(self, name: str, rights: ClientRights, site: str | None = None) -> None:
+    def __init__(
+        self, name: str, key: bytes, rights: ClientRights, site: str | None = None
+    ) -> None:
         super().__init__(grants_of(rights))
         self.name = name
+        self.key = key
         self.rights = rights
         self.owner = name.encode() if site is None else SITE_OWNER + site.encode()
         """The owner name for this client's leases. It stays the same if the signing key changes."""
@@ -68,7 +73,7 @@ class Caller(KeyRights):
         """The work that is charged for checking one key range."""
 
 
-_STRANGER: Final = Caller("", NO_RIGHTS)
+_STRANGER: Final = Caller("", b"", NO_RIGHTS)
 
 AccessRule = Callable[["AccessTable", Caller, Any], bool]
 """Decides whether a client may execute an operation, see operations.py."""
@@ -85,6 +90,8 @@ class AccessTable:
         self._sites: set[bytes] = set()
         """The `Caller.owner` value of each site. Empty if the cluster has no sites."""
         self._founder = b""
+        self._deleters: set[str] = set()
+        """The names of the clients that may delete the documents that they may write."""
 
     def enter(self, record: EpochRecord) -> None:
         """Use the clients and rights of this epoch."""
@@ -92,7 +99,9 @@ class AccessTable:
         sites = sites_of(record)
         site_by_key = dict(sites.keys_with_sites()) if sites else {}
         self._callers = {
-            client.key: Caller(client.name, rights[client.key], site_by_key.get(client.key))
+            client.key: Caller(
+                client.name, client.key, rights[client.key], site_by_key.get(client.key)
+            )
             for client in record.clients
         }
         self._by_name = {caller.name.encode(): caller for caller in self._callers.values()}
@@ -101,6 +110,11 @@ class AccessTable:
         )
         founder = sites.policy.founder if sites else None
         self._founder = SITE_OWNER + founder.encode() if founder else b""
+        self._deleters = {
+            client.name
+            for client in record.clients
+            if DELETE_KEY.startswith(client.rights.write) or record.version < DEVICES_VERSION
+        }
 
     def knows(self, client: bytes) -> bool:
         """True if this public key belongs to a client."""
@@ -109,6 +123,17 @@ class AccessTable:
     def has_client_named(self, name: str) -> bool:
         """True if a client has this name."""
         return name.encode() in self._by_name
+
+    def named(self, name: str) -> Caller:
+        """Look up a client by its name, or by the name that it had before the cluster had sites."""
+        with_founder = name.encode() + b"." + self._founder.removeprefix(SITE_OWNER)
+        return self._by_name.get(name.encode()) or self._by_name.get(with_founder, _STRANGER)
+
+    def has_site_of(self, caller: Caller, client: str) -> bool:
+        """True if the cluster has sites, and a client with this name would be in the caller's."""
+        _, _, site = client.partition(".")
+        owner = SITE_OWNER + site.encode() if site else self._founder
+        return bool(self._sites) and caller.owner == owner
 
     def is_outside_sites(self, owner: bytes) -> bool:
         """True if the cluster has sites, but `owner` is not a current site."""
@@ -144,13 +169,13 @@ class AccessTable:
         """True if the client may send commands to a user-defined state machine."""
         return self.covers(client, MACHINE_KEY, b"", write=True)
 
-    def document_owner(self, client: bytes) -> tuple[bytes, int]:
+    def document_owner(self, caller: Caller) -> tuple[bytes, int]:
         """Return (owner, number of owners) for a shared document that this client creates.
 
         The cluster's maximum number of documents is divided equally among the owners. Each site is
         one owner. Without sites, all documents have the same owner.
         """
-        return (self.of(client).owner, len(self._sites)) if self._sites else (b"", 1)
+        return (caller.owner, len(self._sites)) if self._sites else (b"", 1)
 
     def may_list(self, client: bytes, document: str) -> bool:
         """True if the client may see a document's name. The check is metered."""
@@ -212,6 +237,10 @@ class AccessTable:
             if not is_allowed:
                 return False
         return True
+
+    def may_delete_document(self, caller: Caller, request: KeyOperation) -> bool:
+        """True if the client may write the document, and has the right to delete documents."""
+        return caller.name in self._deleters and self.may_use_keys(caller, request)
 
     def may_list_leases(self, caller: Caller, _: KeyOperation) -> bool:
         """True if the client is an admin, or has access to at least one key.

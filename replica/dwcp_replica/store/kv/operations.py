@@ -26,7 +26,7 @@ from dwcp_protocol.messages import operations as wire
 from dwcp_protocol.messages.audit import OK, Detail, TrailChange
 from dwcp_protocol.messages.codes import Code
 from dwcp_protocol.messages.constants import LAST_CHANGE_BYTES, LEASE_ID_BYTES
-from dwcp_protocol.messages.documents import frontiers, names, strategies
+from dwcp_protocol.messages.documents import devices, frontiers, names, strategies
 from dwcp_protocol.messages.documents.operations import decode_operation
 from dwcp_protocol.messages.operations import Failure, Result
 from dwcp_protocol.messages.reasons import Reason
@@ -34,7 +34,6 @@ from dwcp_protocol.messages.reports import HandOverRequest
 from dwcp_replica.store.failures import PERMISSION_DENIED
 from dwcp_replica.store.kv import browse, txn
 from dwcp_replica.store.kv.access import AccessTable, Caller
-from dwcp_replica.store.kv.frontiers import documents_max
 from dwcp_replica.store.kv.ranges import Ranges
 from dwcp_replica.store.kv.tables import Tables
 from dwcp_replica.store.layout import NO_CHANGE, clamped
@@ -359,21 +358,19 @@ def _edit_document(
 def _create_document(
     tables: Tables, request: names.DocumentCreateRequest, _bytes_max: int, client: bytes
 ) -> frontiers.FrontierResponse | Failure:
-    tables.note_document(request)
     if tables.frontiers.agreed(request.document) is None:
         # Audit the creation here. `_audit_document` cannot do that, because the response looks the
         # same for a new document and an existing one.
         key = document_key(request.document)
         tables.keys.changed.append(TrailChange(tables.revision, "document_create", key))
-    owner, owners = tables.access.document_owner(client)
-    count_max = documents_max(tables.quota.quota_bytes) // owners
-    return tables.frontiers.create(request.document, owner, count_max)
+    return tables.create_document(request.document, tables.access.of(client))
 
 
 def _delete_document(
     tables: Tables, request: names.DocumentDeleteRequest, *_: object
 ) -> names.DocumentNames:
     tables.note_document(request)
+    tables.devices.forget(request.document)
     return tables.frontiers.delete(request.document)
 
 
@@ -387,6 +384,37 @@ def _get_frontier(
     tables: Tables, request: frontiers.FrontierGetRequest, *_: object
 ) -> frontiers.FrontierResponse:
     return tables.frontiers.get(request.document)
+
+
+def _get_document(
+    tables: Tables, request: devices.DocumentGetRequest, *_: object
+) -> devices.DocumentInfo:
+    return tables.document(request.document)
+
+
+def _enroll_devices(
+    tables: Tables, request: devices.DeviceEnrollRequest, _bytes_max: int, client: bytes
+) -> devices.Devices | Failure:
+    caller = tables.access.of(client)
+    count_max = tables.documents_max(caller)
+    result = tables.devices.enroll(request, caller, count_max, tables.clock.wall_ms)
+    if not isinstance(result, Failure):
+        for device in result.devices:
+            key = _device_key(device.name)
+            tables.keys.changed.append(TrailChange(tables.revision, "device_enroll", key))
+    return result
+
+
+def _revoke_device(
+    tables: Tables, request: devices.DeviceRevokeRequest, _bytes_max: int, client: bytes
+) -> devices.Devices | Failure:
+    return tables.devices.revoke(request.name, client)
+
+
+def _list_devices(
+    tables: Tables, request: devices.DeviceListRequest, _bytes_max: int, client: bytes
+) -> devices.Devices:
+    return tables.devices.page(request, client)
 
 
 def _set_strategies(
@@ -437,6 +465,19 @@ def _audit_document(
 ) -> AuditFields:
     was_deleted = type(result) is names.DocumentNames and bool(result.names)
     return {"key": document_key(request.document), "outcome": OK if was_deleted else NO_CHANGE}
+
+
+def _device_key(name: str) -> bytes:
+    return b"devices/" + name.encode()
+
+
+def _audit_enrollment(*_: object) -> AuditFields:
+    return {"outcome": NO_CHANGE}  # `_enroll_devices` audits each new device
+
+
+def _audit_revocation(request: devices.DeviceRevokeRequest, result: Result) -> AuditFields:
+    was_revoked = type(result) is devices.Devices and bool(result.devices)
+    return {"key": _device_key(request.name), "outcome": OK if was_revoked else NO_CHANGE}
 
 
 def _audit_accounts(request: accounts.AccountsSetRequest, _: Result) -> AuditFields:
@@ -581,7 +622,7 @@ _KEY_STORE_ROWS: Final = (
     OperationRules(
         names.DocumentDeleteRequest,
         _delete_document,
-        who=AccessTable.may_use_keys,
+        who=AccessTable.may_delete_document,
         returns_settings=True,
         audit=_audit_document,
     ),
@@ -592,6 +633,28 @@ _KEY_STORE_ROWS: Final = (
         who=AccessTable.may_use_keys,
         returns_settings=True,
     ),
+    OperationRules(
+        devices.DocumentGetRequest,
+        _get_document,
+        who=AccessTable.may_use_keys,
+        returns_settings=True,
+    ),
+    OperationRules(
+        devices.DeviceEnrollRequest,
+        _enroll_devices,
+        who=_anyone,
+        adds_data=True,
+        returns_settings=True,
+        audit=_audit_enrollment,
+    ),
+    OperationRules(
+        devices.DeviceRevokeRequest,
+        _revoke_device,
+        who=_anyone,
+        returns_settings=True,
+        audit=_audit_revocation,
+    ),
+    OperationRules(devices.DeviceListRequest, _list_devices, who=_anyone, returns_settings=True),
     OperationRules(strategies.StrategiesSetRequest, _set_strategies),
     OperationRules(
         strategies.StrategiesGetRequest, _get_strategies, who=_anyone, returns_settings=True

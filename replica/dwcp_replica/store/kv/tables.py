@@ -20,15 +20,19 @@ from msgspec import structs
 
 from dwcp_protocol.messages.audit import SITE_OWNER
 from dwcp_protocol.messages.constants import CLUSTER_VERSION
+from dwcp_protocol.messages.documents.devices import DevicesNoted, DevicesSeen, DocumentInfo
+from dwcp_protocol.messages.documents.frontiers import FrontierResponse
 from dwcp_protocol.messages.documents.names import DocumentCreateRequest, DocumentDeleteRequest
-from dwcp_protocol.messages.operations import DocumentRequest
+from dwcp_protocol.messages.operations import DocumentRequest, Failure
 from dwcp_protocol.messages.records import EpochRecord, Settings
 from dwcp_protocol.messages.sites import Sites, sites_of
 from dwcp_protocol.messages.status import LimitUse
-from dwcp_replica.store.kv.access import AccessTable
+from dwcp_replica.store.clock import StoreClock
+from dwcp_replica.store.kv.access import AccessTable, Caller
 from dwcp_replica.store.kv.accounts import AccountTable
 from dwcp_replica.store.kv.archives import ArchiveTable
 from dwcp_replica.store.kv.compaction import Compactor
+from dwcp_replica.store.kv.devices import DeviceTable
 from dwcp_replica.store.kv.disks import DiskTable
 from dwcp_replica.store.kv.frontiers import FrontierTable, documents_max
 from dwcp_replica.store.kv.head import KeyHead
@@ -71,8 +75,10 @@ class Tables:
         self.archives = ArchiveTable(self.records, self.access, self.meter)
         self.strategies = StrategyTable(self.records)
         self.frontiers = FrontierTable(self.records)
+        self.devices = DeviceTable(self.records, self.access, self.meter)
         self.disks = DiskTable(self.records)
         self.flush = self.records.flush
+        self.clock = StoreClock()
         self._saved = data
         self._documents: list[DocumentChange] = []
         self._marks: list[tuple[KeyHead, int, Usage]] = []
@@ -121,6 +127,35 @@ class Tables:
     def note_document(self, operation: DocumentChange) -> None:
         """Queue an operation on a shared document, until `take_documents` is called."""
         self._documents.append(operation)
+
+    def document(self, name: str) -> DocumentInfo:
+        """What the log says about a document."""
+        return DocumentInfo(self.frontiers.agreed(name), self.devices.keys_of(name))
+
+    def documents_max(self, caller: Caller) -> int:
+        """How many documents a client's site may have, or the whole cluster if it has no sites."""
+        _, owner_count = self.access.document_owner(caller)
+        return documents_max(self.quota.quota_bytes) // owner_count
+
+    def create_document(self, name: str, caller: Caller) -> FrontierResponse | Failure:
+        """Create a document, unless it exists."""
+        self.note_document(DocumentCreateRequest(name))
+        owner, _ = self.access.document_owner(caller)
+        return self.frontiers.create(name, owner, self.documents_max(caller))
+
+    def note_devices(self, report: DevicesSeen) -> DevicesNoted:
+        """Note that devices were connected, and give them the documents that they lack."""
+        for name in report.names:
+            device = self.devices.note_seen(name, self.clock)
+            if device is None:
+                continue
+            for document in self.devices.rights(device).own:
+                if self.devices.is_listed(device, document):
+                    continue
+                created = self.create_document(document, self.access.named(device.client))
+                if not isinstance(created, Failure):
+                    self.devices.add_key(device, document)
+        return DevicesNoted()
 
     def take_documents(self) -> list[DocumentChange]:
         """Return the document operations executed since the last call.
