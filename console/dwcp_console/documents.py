@@ -19,8 +19,8 @@ import asyncio
 import sys
 import time
 from collections import OrderedDict, deque
-from collections.abc import AsyncIterator, Iterator
-from contextlib import suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from typing import Annotated, Any, Final
 
@@ -30,6 +30,7 @@ from msgspec import Meta, Struct
 from dwcp import errors
 from dwcp.client import Client
 from dwcp.documents.doc import Doc
+from dwcp.documents.prefix_watch import DocumentChange
 from dwcp.driver.driver import driver_of
 from dwcp.kv.rights import denied, keys_text
 from dwcp_console.users import session_of
@@ -59,6 +60,8 @@ VERSIONS_MAX: Final = 200
 OPEN_MAX: Final = 100
 """The maximum number of documents that each client keeps in memory."""
 NAMES_MAX: Final = 100
+COLUMNS_MAX: Final = 16
+CELL_LENGTH_MAX: Final = 80
 
 Path = Annotated[tuple[str, ...], Meta(min_length=1, max_length=32)]
 Runs = tuple[tuple[int, int], ...]
@@ -66,10 +69,11 @@ Runs = tuple[tuple[int, int], ...]
 
 
 class Choice(Struct, frozen=True, rename="camel"):
-    """One of several values that were written concurrently, and the client that wrote it."""
+    """One of several values that were written concurrently, with its author and timestamp."""
 
     value: Any
     author: str
+    time_ms: int
 
 
 class Field(Struct, frozen=True, rename="camel"):
@@ -135,6 +139,46 @@ class Names(Struct, frozen=True):
 
     names: tuple[str, ...]
     more: bool
+
+
+class TableRow(Struct, frozen=True, rename="camel"):
+    """A document in a table. `cells` has its first values as short texts, or is None if deleted."""
+
+    name: str
+    cells: dict[str, str] | None
+    author: str = ""
+    time_ms: int | None = None
+
+
+async def table_rows(backend: Backend, prefix: str) -> AsyncIterator[bytes]:
+    """Yield `null`, and then a row as JSON whenever a readable document with this prefix changes.
+
+    The `null` tells the page to drop its rows. Documents may have gone while it was not connected.
+    """
+    yield b"null"
+    changes = backend.client.watch_documents(prefix)
+    assert isinstance(changes, AsyncGenerator)
+    async with aclosing(changes):
+        async for change in changes:
+            if await _may_read(backend, change.name):
+                _check_reader(backend.client, _key_of(change.name))
+                yield msgspec.json.encode(_row_of(change))
+
+
+def _row_of(change: DocumentChange) -> TableRow:
+    if not isinstance(change.view, dict):
+        return TableRow(change.name, None)
+    cells = {}
+    for key, value in sorted(change.view.items())[:COLUMNS_MAX]:
+        text = value if isinstance(value, str) else msgspec.json.encode(value).decode()
+        cells[_shortened(key)] = _shortened(text)
+    if (last := change.last_edit) is None:
+        return TableRow(change.name, cells)
+    return TableRow(change.name, cells, last.device or last.client, last.time_ms)
+
+
+def _shortened(text: str) -> str:
+    return text if len(text) <= CELL_LENGTH_MAX else text[: CELL_LENGTH_MAX - 1] + "…"
 
 
 async def document_names(backend: Backend, prefix: str, after: str) -> Names:
@@ -430,7 +474,8 @@ class OpenDocument:
         document = self.doc.document
         choices = {
             conflict.path: tuple(
-                Choice(candidate.value, candidate.client) for candidate in conflict.candidates
+                Choice(candidate.value, candidate.device or candidate.client, candidate.time_ms)
+                for candidate in conflict.candidates
             )
             for conflict in conflicts(document)
         }

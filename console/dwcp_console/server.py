@@ -8,6 +8,7 @@
     GET  /console/api/keys, key, authors, value, leases, watch
     POST /console/api/edit, revoke
     GET  /console/api/documents    a page of document names
+    GET  /console/api/table        the documents with a prefix as rows, live
     GET  /console/api/document     a document, live
     POST /console/api/document     an edit of a document
     GET  /console/api/users        clients, users and roles
@@ -39,7 +40,7 @@ from dwcp import errors
 from dwcp_console import keys
 from dwcp_console.actions import Action
 from dwcp_console.authors import authors_of
-from dwcp_console.documents import DocumentEdit, document_names
+from dwcp_console.documents import DocumentEdit, document_names, table_rows
 from dwcp_console.evidence import proofs
 from dwcp_console.guard import HEADERS, end_session, page_headers, refusal, set_session
 from dwcp_console.history import SPANS_S
@@ -122,6 +123,7 @@ class Console:
         post("/api/revoke", self._revoke)
         get("/api/users", self._users)
         get("/api/documents", self._list_documents)
+        get("/api/table", self._table)
         get("/api/document", self._document)
         post("/api/document", self._edit_document)
         get("/api/evidence", self._evidence)
@@ -271,6 +273,12 @@ class Console:
         prefix = request.query.get("prefix", "")
         after = request.query.get("after", "")
         return _json(await document_names(await self._backend(request), prefix, after))
+
+    async def _table(self, request: web.Request) -> web.StreamResponse:
+        backend = await self._backend(request)
+        is_allowed = partial(self._has_backend, request, backend)
+        rows = table_rows(backend, request.query.get("prefix", ""))
+        return await _stream(request, rows, is_allowed)
 
     async def _document(self, request: web.Request) -> web.StreamResponse:
         backend = await self._backend(request)

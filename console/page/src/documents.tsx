@@ -2,6 +2,7 @@
 
 import { useEffect, useRef, useState } from "preact/hooks";
 import { call, useLatest, useStream } from "./api";
+import { Fleet, Timestamp } from "./fleet";
 import { plural } from "./format";
 import { KeepsFocus, Loading, Notice, Pager, Panel, Sign } from "./parts";
 import { go, link, type Route } from "./route";
@@ -12,15 +13,18 @@ type Edit = (edit: Record<string, unknown>) => Promise<number>;
 
 export function Documents({ route }: { route: Route }) {
   const name = route.query.get("name");
-  const first = useRef(name);
+  const isTable = route.query.has("table");
+  const prefix = route.query.get("prefix") ?? "";
+  const view = `${isTable} ${name}`;
+  const first = useRef(view);
   useEffect(() => {
-    if (name !== first.current) document.querySelector("main")?.focus();
-    first.current = name;
-  }, [name]);
+    if (view !== first.current) document.querySelector("main")?.focus();
+    first.current = view;
+  }, [view]);
   return (
     <>
       <h1>Documents</h1>
-      {name ? <Open key={name} name={name} /> : <Choose route={route} />}
+      {name ? <Open key={name} name={name} /> : isTable ? <Fleet key={prefix} prefix={prefix} /> : <Choose route={route} />}
     </>
   );
 }
@@ -53,6 +57,11 @@ function Choose({ route }: { route: Route }) {
             <p class={page.names.length > 0 ? "count" : "empty"} role="status">
               {page.names.length === 0 ? nothing : `${plural(page.names.length, "document")}${page.more || after ? " on this page" : prefix && " with this prefix"}`}
             </p>
+            {page.names.length > 1 && (
+              <p>
+                <a href={link("documents", { prefix, table: "1" })}>Show them as a table</a>
+              </p>
+            )}
             <ul class="rows names">
               {page.names.map((name) => (
                 <li key={name}>
@@ -197,7 +206,9 @@ function Conflict({ field, act }: FieldProps) {
           <Sign tone="warn" />
           <span>
             <span class="value">{written(choice.value)}</span>
-            <small>by {choice.author}</small>
+            <small>
+              by {choice.author}, <Timestamp ms={choice.timeMs} />
+            </small>
           </span>
           <button type="button" onClick={() => act({ type: "assign", path: field.path, value: choice.value })}>
             Keep this<span class="hidden"> value: {written(choice.value)}</span>

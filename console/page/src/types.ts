@@ -204,7 +204,14 @@ export interface Field {
   path: string[];
   kind: string;
   value: unknown;
-  choices: { value: unknown; author: string }[];
+  choices: { value: unknown; author: string; timeMs: number }[];
+}
+
+export interface TableRow {
+  name: string;
+  cells: Record<string, string> | null;
+  author: string;
+  timeMs: number | null;
 }
 
 export interface DocumentView {
