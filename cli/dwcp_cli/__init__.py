@@ -29,11 +29,12 @@ def main() -> None:
     # print each warning a second time.
     logging.getLogger("dwcp").addHandler(logging.NullHandler())
     # No command repeats these loggers' warnings, which say that a document may show a wrong value,
-    # or that the client's files are outdated.
+    # that a clock is wrong, or that the client's files are outdated.
     to_stderr = logging.StreamHandler()
     to_stderr.setFormatter(logging.Formatter("warning: %(message)s"))
     to_stderr.addFilter(lambda _record: not logging.root.handlers)  # a server has its own log
     logging.getLogger("dwcp.strategies").addHandler(to_stderr)
+    logging.getLogger("dwcp.clocks").addHandler(to_stderr)
     logging.getLogger("dwcp.learned_records").addHandler(to_stderr)
     gc.set_threshold(20_000)  # collect less often: the default costs a tenth of the start-up time
     try:

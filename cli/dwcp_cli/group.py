@@ -57,6 +57,7 @@ SECTIONS: Final[Sections] = {
         "lease": Lazy("data.lease:lease", "Create, renew, list and revoke leases."),
         "lock": Lazy("data.lock:lock", "Hold a lock, or run a command while holding it."),
         "doc": Lazy("data.doc:doc", "Read and edit shared documents."),
+        "device": Lazy("data.device:device", "Enroll, list and revoke devices."),
     },
     "Monitor and troubleshoot": {
         "status": Lazy("cluster.status:status", "Show members, mode and health."),

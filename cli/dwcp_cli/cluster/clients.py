@@ -85,7 +85,8 @@ def add(
     Repeat --read and --write for more prefixes. --write does not include reading. Locks, elections
     and conditional updates need both rights. To send commands to a custom state machine, the client
     needs `--write machine/`. To edit a shared document, it needs both rights for the key
-    `documents/NAME`, where NAME is the document's name.
+    `documents/NAME`, where NAME is the document's name. To delete documents, it also needs
+    `--write delete-documents/`. For devices, see `dwcp device enroll --help`.
     """
     from dwcp.kv.rights import rights_text
     from dwcp_operator.local.changes import AddClient
@@ -135,7 +136,8 @@ def rotate_key(name: str, data_dir: Path, timeout_s: float | None) -> None:
 def export(name: str, directory: Path, data_dir: Path) -> None:
     """Write a client's signing key and the cluster's configuration to DIRECTORY.
 
-    To connect as this client, for example from another machine, pass that directory as --data.
+    To connect as this client, pass that directory as --data. It works on other machines if the
+    manifest has spec.public or spec.site.
     """
     from dwcp_operator.local.control import export_client
 

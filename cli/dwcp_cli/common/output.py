@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import re
+import time
 from collections.abc import AsyncIterable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import starmap
@@ -46,6 +47,7 @@ OUTPUT: Final = _option(default="table")
 RESULT: Final = _option(default="table", expose_value=False)
 """The same option without that argument, for commands that print only with `show` and `say`."""
 JSON_RESULT: Final = _option(default="json", expose_value=False)
+_YEAR_10000_MS: Final = 253_402_300_800_000
 _ESCAPES: Final = {
     code: repr(chr(code))[1:-1] for code in (*range(0x20), *range(0x7F, 0xA0), 0x2028, 0x2029)
 }
@@ -154,6 +156,13 @@ def table(
         return gap + cell if is_right_aligned else cell + gap
 
     return "\n".join("  ".join(starmap(padded, enumerate(line))).rstrip() for line in lines)
+
+
+def time_text(moment_ms: int) -> str:
+    """Format Unix milliseconds as in RFC 3339. An author's clock can be beyond the year 9999."""
+    if moment_ms >= _YEAR_10000_MS:
+        return "after 9999"
+    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(moment_ms // 1000))
 
 
 def row_text(row: Mapping[str, object]) -> str:

@@ -11,9 +11,10 @@ been written.
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import json
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -28,9 +29,19 @@ from dwcp.kv.results import DocumentList
 from dwcp_cli.common.exit_codes import EXIT_NO_CLUSTER, EXIT_REFUSED, exit_on, fail
 from dwcp_cli.common.interrupt import if_interrupted
 from dwcp_cli.common.options import WithNegativeNumbers, data_option, stacked, timeout_option
-from dwcp_cli.common.output import JSON_RESULT, OUTPUT, RESULT, cell_text, show, warn
+from dwcp_cli.common.output import (
+    JSON_RESULT,
+    OUTPUT,
+    RESULT,
+    cell_text,
+    show,
+    table,
+    time_text,
+    warn,
+)
 from dwcp_cli.data.keys import until_the_reader_leaves
 from dwcp_protocol.crdt import Transaction
+from dwcp_protocol.crdt.document import LastEdit
 from dwcp_protocol.messages.documents.gossip import sign_read_token
 from dwcp_runtime.documents.errors import DocumentFileBusy
 from dwcp_runtime.files.client_directory import read_directory
@@ -45,6 +56,7 @@ TOKEN_S: Final = 3600
 LOCK_RETRY_S: Final = 0.05
 SYNC_S_MAX: Final = 3.0
 CLEARED_AT_ONCE: Final = 1000
+DELETED_AT_ONCE: Final = 64
 
 Edit = Callable[[Transaction], None]
 
@@ -83,23 +95,40 @@ def doc() -> None:
 
 @doc.command("list", epilog=EPILOG)
 @click.argument("prefix", default="")
+@click.option("--names-only", is_flag=True, help="Print only the names, and fetch no document.")
 @options
 @OUTPUT
 def list_(
-    prefix: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ...], output: str
+    prefix: str,
+    *,
+    names_only: bool,
+    data_dir: Path,
+    timeout_s: float,
+    via: tuple[str, ...],
+    output: str,
 ) -> None:
-    """List the documents that you may read. With PREFIX, list only the names that start with it."""
+    """List the documents that you may read, with the author and time of their last edits.
+
+    With PREFIX, list only the names that start with it. Each time is by its author's clock.
+    """
 
     async def run(client: Client) -> None:
-        names: list[str] = []
-        page = DocumentList((), more=True, after="")
-        while page.more:
-            page = await client.list_documents(
-                prefix, after=page.after, timeout_ms=int(timeout_s * 1000)
-            )
-            names += page.names
-        if names or output != "table":
+        names = await _names(client, prefix, timeout_s)
+        if not names and output == "table":
+            return
+        if names_only:
             show(names, "\n".join(map(cell_text, names)))
+            return
+        edits = await _last_edits(client, prefix, names, timeout_s)
+        objects = []
+        rows: list[tuple[str | None, ...]] = []
+        for name, last in edits.items():
+            objects.append({"name": name, "last_edit": last and dataclasses.asdict(last)})
+            if last is None:
+                rows.append((name, None, None, None))
+            else:
+                rows.append((name, last.client, last.device or None, time_text(last.time_ms)))
+        show(objects, table(("name", "client", "device", "edited"), rows))
 
     with until_the_reader_leaves():
         _with_client(data_dir, timeout_s, via, run)
@@ -107,18 +136,36 @@ def list_(
 
 @doc.command(epilog=EPILOG)
 @click.argument("name")
+@click.option("--prefix", is_flag=True, help="Delete all documents whose names start with NAME.")
 @options
 @RESULT
-def delete(name: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ...]) -> None:
-    """Delete document NAME, and free its name and its space. Offline edits of it are lost."""
+def delete(
+    name: str, *, prefix: bool, data_dir: Path, timeout_s: float, via: tuple[str, ...]
+) -> None:
+    """Delete document NAME, and free its name and its space. Offline edits of it are lost.
 
-    async def run(client: Client) -> None:
-        client.doc(name)  # open the document, so that its offline copy is deleted too
-        with exit_on(EXIT_LOCAL, errors.Indeterminate, errors.BrokenAnswer):
-            has_existed = await client.delete_document(name, timeout_ms=int(timeout_s * 1000))
-        if not has_existed:
+    The client needs the right to write `delete-documents/`. With --prefix, the documents are
+    deleted one by one. A device that is still enrolled gets a new, empty document.
+    """
+    timeout_ms = int(timeout_s * 1000)
+
+    async def delete_one(client: Client) -> None:
+        if not await client.delete_document(name, timeout_ms=timeout_ms):
             raise LookupError(f"there is no document {name!r}. See `dwcp doc list`.")
         show({"status": "deleted"}, "deleted")
+
+    async def delete_all(client: Client) -> None:
+        count = 0
+        names = await _names(client, name, timeout_s)
+        for start in range(0, len(names), DELETED_AT_ONCE):
+            batch = names[start : start + DELETED_AT_ONCE]
+            deletions = (client.delete_document(one, timeout_ms=timeout_ms) for one in batch)
+            count += sum(await asyncio.gather(*deletions))
+        show({"status": "deleted", "count": count}, f"deleted {count}")
+
+    async def run(client: Client) -> None:
+        with exit_on(EXIT_LOCAL, errors.Indeterminate, errors.BrokenAnswer):
+            await (delete_all if prefix else delete_one)(client)
 
     _with_client(data_dir, timeout_s, via, run)
 
@@ -221,27 +268,45 @@ def edit(
 
 @doc.command(epilog=EPILOG)
 @click.argument("name")
+@click.option("--prefix", is_flag=True, help="Follow all documents whose names start with NAME.")
 @click.option("--count", type=click.IntRange(min=1), help="Exit after this many versions.")
 @options
 @JSON_RESULT
 def watch(
-    name: str, *, count: int | None, data_dir: Path, timeout_s: float, via: tuple[str, ...]
+    name: str,
+    *,
+    prefix: bool,
+    count: int | None,
+    data_dir: Path,
+    timeout_s: float,
+    via: tuple[str, ...],
 ) -> None:
-    """Print document NAME whenever it changes, as one line of JSON, until Ctrl-C."""
+    """Print document NAME whenever it changes, as one line of JSON, until Ctrl-C.
 
-    async def run(client: Client) -> None:
+    With --prefix, each line has a document's name, view and last edit. Documents that are created
+    later appear too. The view of a deleted document is null.
+    """
+
+    async def versions_of_one(client: Client) -> AsyncIterator[object]:
         try:
             await _existing(client, name, min(timeout_s, SYNC_S_MAX))
         except LookupError as error:
             warn(f"{error} Waiting for its first edit.")
         except (errors.TimedOut, errors.NotEnoughReplies):
             warn("too few members have answered so far: the first versions may be old")
-        left = count
         async for change in client.doc(name).changes():
-            show(change.view)
-            if left is not None:
-                left -= 1
-            if left == 0:
+            yield change.view
+
+    async def versions_of_all(client: Client) -> AsyncIterator[object]:
+        async for change in client.watch_documents(name):
+            yield dataclasses.asdict(change)
+
+    async def run(client: Client) -> None:
+        shown = 0
+        async for version in (versions_of_all if prefix else versions_of_one)(client):
+            show(version)
+            shown += 1
+            if shown == count:
                 return
 
     with until_the_reader_leaves(), suppress(KeyboardInterrupt):
@@ -261,7 +326,12 @@ def conflicts(name: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ..
         await document.follow_strategies()
         for conflict in document.conflicts():
             values = [
-                {"value": candidate.value, "client": candidate.client}
+                {
+                    "value": candidate.value,
+                    "client": candidate.client,
+                    "device": candidate.device,
+                    "time": time_text(candidate.time_ms),
+                }
                 for candidate in conflict.candidates
             ]
             line = {"path": "/".join(conflict.path), "values": values, "base": conflict.base}
@@ -346,6 +416,37 @@ def token(name: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ...]) 
         {"authorization": read_token.header(), "expires_ms": expires_ms},
         f"Authorization: {read_token.header()}",
     )
+
+
+async def _names(client: Client, prefix: str, timeout_s: float) -> list[str]:
+    names: list[str] = []
+    page = DocumentList((), more=True, after="")
+    while page.more:
+        page = await client.list_documents(
+            prefix, after=page.after, timeout_ms=int(timeout_s * 1000)
+        )
+        names += page.names
+    return names
+
+
+async def _last_edits(
+    client: Client, prefix: str, names: list[str], timeout_s: float
+) -> dict[str, LastEdit | None]:
+    """Fetch documents for as long as the next one arrives in time. Warn of the missing ones."""
+    edits: dict[str, LastEdit | None] = dict.fromkeys(names)
+    missing = set(names)
+    changes = client.watch_documents(prefix)
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s) as limit:
+            while missing:
+                change = await anext(changes)
+                if change.name in missing:
+                    missing.remove(change.name)
+                    edits[change.name] = change.last_edit
+                    limit.reschedule(asyncio.get_running_loop().time() + timeout_s)
+    if missing:
+        warn(f"the last edits of {len(missing)} documents are unknown: raise --timeout")
+    return edits
 
 
 async def _sync(document: Doc, timeout_s: float) -> None:

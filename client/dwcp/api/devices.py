@@ -38,7 +38,7 @@ async def enroll(driver: Driver, keys: Mapping[str, bytes], timeout_ms: int | No
             raise errors.Refused(Code.INVALID_ARGUMENT, problem)
     pairs = tuple(keys.items())
     new: list[Device] = []
-    for start in range(0, len(pairs), DEVICE_BATCH_MAX):
+    for start in range(0, max(len(pairs), 1), DEVICE_BATCH_MAX):
         request = DeviceEnrollRequest(pairs[start : start + DEVICE_BATCH_MAX])
         _, enrolled = await driver.ask(request, Devices, timeout_ms)
         new += enrolled.devices

@@ -121,6 +121,7 @@ AHEAD_MS_MAX: Final = 86_400_000
 """A timestamp that is further in the future gets a warning."""
 
 _log = logging.getLogger("dwcp")
+_clocks_log = logging.getLogger("dwcp.clocks")
 
 
 class Synchronizer:
@@ -1057,7 +1058,7 @@ class Synchronizer:
         ahead_ms = stamp_of(newest.dot) - _unix_ms()
         if ahead_ms > AHEAD_MS_MAX and not tracked.has_warned_of_time:
             tracked.has_warned_of_time = True
-            _log.warning(
+            _clocks_log.warning(
                 "an edit of %r by %s is dated %d days ahead, so it wins against concurrent writes: "
                 "check the clocks of both machines",
                 document.name,
