@@ -18,7 +18,13 @@ from pydantic import BaseModel
 
 from dwcp_operator.resource import access, backup_store, backups, rules, sites, store
 from dwcp_operator.resource import cluster as resources
-from dwcp_operator.resource.applicability import FIELDS, NEEDS_LOAD_BALANCER, NOT_IN_TESTS, SHARED
+from dwcp_operator.resource.applicability import (
+    FIELDS,
+    NEEDS_LOAD_BALANCER,
+    NOT_AT_A_SITE,
+    NOT_IN_TESTS,
+    SHARED,
+)
 from dwcp_operator.resource.backups import DWCPBackup
 from dwcp_operator.resource.cluster import DWCPCluster
 from dwcp_protocol.cluster.volume import MIB, QUOTA_BYTES_MAX, VOLUME_BYTES_MIN, VOLUME_PER_QUOTA
@@ -423,7 +429,7 @@ def _access_rules() -> Iterator[Schema]:
         "self.gateway.users.clients.all(n, self.clients.exists(c, c.name == n))",
         f"spec.gateway.users {access.NO_CLIENT}",
     )
-    for part in ("gateway", "site"):
+    for part in ("gateway", "public", "site"):
         ranges = f"self.{part}.service.loadBalancerSourceRanges"
         yield _rule(
             f"!has(self.{part}) || self.{part}.service.type == 'LoadBalancer' || "
@@ -450,6 +456,7 @@ def _site_rules() -> Iterator[Schema]:
         f"!{_has('self', ('tls', 'secretName'))}",
         f"spec{sites.UNFIT}",
     )
+    yield _rule("!has(self.site) || !has(self.public)", NOT_AT_A_SITE.message("spec.public"))
     stays = "spec.site cannot be removed: create another cluster instead"
     yield _rule("!has(oldSelf.site) || has(self.site)", stays, reason="FieldValueForbidden")
     defaults: Schema = resources.ClusterSpec().manifest()

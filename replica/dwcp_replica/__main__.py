@@ -142,6 +142,7 @@ def _tls_files(certificate: Path | None, key: Path | None) -> TlsFiles | None:
     help="Public key of the site (the independent party) that runs this member.",
 )
 @_address("--metrics-listen", help="An address that serves only /metrics.")
+@_address("--public-listen", help="An address for clients outside, without metrics and status.")
 @click.option(
     "--require",
     type=(str, int),

@@ -4024,7 +4024,9 @@ spec:
                     write:
                       description: Prefixes of the keys that the client may write. This does not include
                         reading. To send commands to a custom state machine, a client needs the prefix
-                        `machine/`.
+                        `machine/`. To delete documents, it needs `delete-documents/`. A prefix such as
+                        `documents/reported/{device}` lets it enroll devices, and gives each of them one
+                        document.
                       type: array
                       default: []
                       maxItems: 64
@@ -4153,8 +4155,8 @@ spec:
                     maximum: 3650
                     minimum: 1
                   clientEditsMib:
-                    description: 'The maximum size of one client''s edits in all documents together, in
-                      MiB. Further edits wait at the client until old ones are deleted. Absent: no limit.'
+                    description: No longer used. The field remains so that manifests of release 0.3.0
+                      stay valid. This field is ignored because each device now has its own limit.
                     type: integer
                     maximum: 1048576
                     minimum: 1
@@ -4202,6 +4204,78 @@ spec:
                         default: cert-manager.io
                         maxLength: 253
                         minLength: 1
+              public:
+                description: 'An address for clients and devices outside. Absent: only programs in the
+                  same Kubernetes cluster, or on the same machine, reach the members. This field is refused
+                  with spec.site.'
+                type: object
+                required:
+                - address
+                properties:
+                  address:
+                    description: A host and the first of 20 ports, such as dwcp.example:7000. Each port
+                      leads to one member, and serves no metrics or status. A change restarts members
+                      one at a time.
+                    type: string
+                    maxLength: 255
+                    x-kubernetes-validations:
+                    - message: is not a host and the first of 20 ports, such as paris.example:7000
+                      rule: self.matches(r'^(([a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?[.])*[a-z]([a-z0-9-]{0,61}[a-z0-9])?|((25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])[.]){3}(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])|\[(([0-9a-f]{1,4}:){7}([0-9a-f]{1,4}|:)|([0-9a-f]{1,4}:){1}((:[0-9a-f]{1,4}){1,6}|:)|([0-9a-f]{1,4}:){2}((:[0-9a-f]{1,4}){1,5}|:)|([0-9a-f]{1,4}:){3}((:[0-9a-f]{1,4}){1,4}|:)|([0-9a-f]{1,4}:){4}((:[0-9a-f]{1,4}){1,3}|:)|([0-9a-f]{1,4}:){5}((:[0-9a-f]{1,4}){1,2}|:)|([0-9a-f]{1,4}:){6}((:[0-9a-f]{1,4}){1,1}|:)|:((:[0-9a-f]{1,4}){1,7}|:))\]):([1-9][0-9]{0,3}|([1-5][0-9]|6[0-4])[0-9]{3})$')
+                  service:
+                    description: The Service for these ports. This field is ignored in a local cluster.
+                    type: object
+                    default: {}
+                    properties:
+                      labels:
+                        description: Additional labels. If you remove one here, it is removed from the
+                          objects.
+                        type: object
+                        maxProperties: 64
+                        x-kubernetes-validations:
+                        - message: 'has an invalid key: write it like team or example.com/team'
+                          rule: self.all(k, k.matches('^([a-z0-9]([a-z0-9-]*[a-z0-9])?([.][a-z0-9]([a-z0-9-]*[a-z0-9])?)*/)?[A-Za-z0-9]([A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?$'))
+                        - message: 'has a key that the operator or Kubernetes sets, such as dwcp.dev/*
+                            or app.kubernetes.io/name: use another key'
+                          rule: self.all(k, !k.matches('^(([^/]*[.])?dwcp[.]dev/.*|app[.]kubernetes[.]io/(name|instance|component|part-of|managed-by)|(topology|pv|volume|volume[.]beta)[.]kubernetes[.]io/.*|pod-template-hash)$'))
+                        additionalProperties:
+                          type: string
+                          pattern: ^([A-Za-z0-9]([A-Za-z0-9_.-]*[A-Za-z0-9])?)?$
+                          maxLength: 63
+                      annotations:
+                        description: Additional annotations. If you remove one here, it is removed from
+                          the objects.
+                        type: object
+                        maxProperties: 64
+                        x-kubernetes-validations:
+                        - message: 'has an invalid key: write it like team or example.com/team'
+                          rule: self.all(k, k.matches('^([a-z0-9]([a-z0-9-]*[a-z0-9])?([.][a-z0-9]([a-z0-9-]*[a-z0-9])?)*/)?[A-Za-z0-9]([A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?$'))
+                        - message: 'has a key that the operator or Kubernetes sets, such as dwcp.dev/*
+                            or app.kubernetes.io/name: use another key'
+                          rule: self.all(k, !k.matches('^(([^/]*[.])?dwcp[.]dev/.*|app[.]kubernetes[.]io/(name|instance|component|part-of|managed-by)|(topology|pv|volume|volume[.]beta)[.]kubernetes[.]io/.*|pod-template-hash)$'))
+                        additionalProperties:
+                          type: string
+                          maxLength: 4096
+                      type:
+                        description: 'The type of the Service. With NodePort, the ports of the address
+                          are opened on the nodes. Use ClusterIP if you run your own proxy. The proxy
+                          must not terminate TLS. Default: "LoadBalancer".'
+                        type: string
+                        default: LoadBalancer
+                        enum:
+                        - ClusterIP
+                        - NodePort
+                        - LoadBalancer
+                      loadBalancerSourceRanges:
+                        description: 'The client address ranges that may use the load balancer, such as
+                          192.0.2.0/24. Absent: all addresses. This field is refused in a local cluster.
+                          This field is refused without the type LoadBalancer.'
+                        type: array
+                        default: []
+                        maxItems: 64
+                        items:
+                          type: string
+                          pattern: ^(((25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])[.]){3}(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])/(3[0-2]|[12]?[0-9])|(([0-9a-fA-F]{1,4}:){7}([0-9a-fA-F]{1,4}|:)|([0-9a-fA-F]{1,4}:){1}((:[0-9a-fA-F]{1,4}){1,6}|:)|([0-9a-fA-F]{1,4}:){2}((:[0-9a-fA-F]{1,4}){1,5}|:)|([0-9a-fA-F]{1,4}:){3}((:[0-9a-fA-F]{1,4}){1,4}|:)|([0-9a-fA-F]{1,4}:){4}((:[0-9a-fA-F]{1,4}){1,3}|:)|([0-9a-fA-F]{1,4}:){5}((:[0-9a-fA-F]{1,4}){1,2}|:)|([0-9a-fA-F]{1,4}:){6}((:[0-9a-fA-F]{1,4}){1,1}|:)|:((:[0-9a-fA-F]{1,4}){1,7}|:))/(12[0-8]|1[01][0-9]|[1-9]?[0-9]))$
+                          maxLength: 43
               gateway:
                 description: 'Gateways for programs that use etcd''s API. Absent: none.'
                 type: object
@@ -6390,7 +6464,7 @@ spec:
                           type: string
                           maxLength: 4096
                       type:
-                        description: 'The type of the Service. With NodePort, the site''s ports (see spec.site.address)
+                        description: 'The type of the Service. With NodePort, the ports of the address
                           are opened on the nodes. Use ClusterIP if you run your own proxy. The proxy
                           must not terminate TLS. Default: "LoadBalancer".'
                         type: string
@@ -6697,6 +6771,11 @@ spec:
               message: 'spec.gateway.service.loadBalancerSourceRanges is refused without the type LoadBalancer:
                 the ranges do not protect a NodePort or a ClusterIP. Remove them, or change the type'
               reason: FieldValueInvalid
+            - rule: '!has(self.public) || self.public.service.type == ''LoadBalancer'' || !has(self.public.service.loadBalancerSourceRanges)
+                || size(self.public.service.loadBalancerSourceRanges) == 0'
+              message: 'spec.public.service.loadBalancerSourceRanges is refused without the type LoadBalancer:
+                the ranges do not protect a NodePort or a ClusterIP. Remove them, or change the type'
+              reason: FieldValueInvalid
             - rule: '!has(self.site) || self.site.service.type == ''LoadBalancer'' || !has(self.site.service.loadBalancerSourceRanges)
                 || size(self.site.service.loadBalancerSourceRanges) == 0'
               message: 'spec.site.service.loadBalancerSourceRanges is refused without the type LoadBalancer:
@@ -6719,6 +6798,10 @@ spec:
             - rule: '!has(self.site) || self.trust == ''Byzantine'' && self.replicas < 10 && !(has(self.tls)
                 && has(self.tls.secretName))'
               message: spec.site needs spec.trust Byzantine, at most 9 replicas, and no spec.tls.secretName
+              reason: FieldValueInvalid
+            - rule: '!has(self.site) || !has(self.public)'
+              message: 'spec.public is refused with spec.site: remove it. Clients and devices outside
+                use spec.site.address'
               reason: FieldValueInvalid
             - rule: '!has(oldSelf.site) || has(self.site)'
               message: 'spec.site cannot be removed: create another cluster instead'

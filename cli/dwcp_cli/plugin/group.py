@@ -48,6 +48,7 @@ SECTIONS: Final[Sections] = {
     },
     "Connect other programs": {
         "gateway": Lazy("servers:gateway", "Serve etcd's API on a local port, for etcdctl."),
+        "export": Lazy("export:export", "Write a client's files for use outside Kubernetes."),
     },
 }
 COMMANDS: Final = {name: lazy for section in SECTIONS.values() for name, lazy in section.items()}
@@ -64,6 +65,7 @@ EXAMPLES: Final = {
     "watch": ["demo config/ --prefix"],
     "console": ["demo"],
     "gateway": ["demo --port 12379"],
+    "export": ["demo ./web-client --client web"],
     "restart": ["demo --no-wait"],
     "replace": ["demo demo-1"],
     "hand-over": ["demo"],

@@ -66,6 +66,7 @@ from dwcp_operator.status.conditions import condition
 from dwcp_operator.status.events import EventReason, Transition, Warnings, transitions
 from dwcp_operator.status.failures import FailureClock, failing_since, observed_at, with_failing
 from dwcp_operator.status.phrases import grouped
+from dwcp_operator.status.public_ports import port_concerns
 from dwcp_operator.status.readiness import Readiness, held_conditions
 from dwcp_operator.status.sites import policy_status, site_concerns, why_not_recover, with_sites
 from dwcp_operator.status.situation import Situation, situation
@@ -363,7 +364,9 @@ class Reconciler:
             standing = replace(standing, wanted=standing.wanted or standing.agreed)
         of_site = site_concerns(standing, was_listed=self._site.was_listed) if standing else ()
         others = (*self._platform.concerns(seen), *self._executor.clients.concerns())
-        return (*of_site, *others, *self._site.concerns())
+        state = self._platform.state
+        of_ports = port_concerns(state.cluster.spec.public, state.members)
+        return (*of_site, *others, *of_ports, *self._site.concerns())
 
     def _with_waits(self, seen: Situation) -> Situation:
         return replace(seen, steps=(*seen.steps, *self._platform.waits(seen)))

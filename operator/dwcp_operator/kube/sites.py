@@ -19,6 +19,7 @@ from dwcp_operator.kube.api import BUDGET, CONFIG_MAP, POD, SECRET, SERVICE
 from dwcp_operator.kube.genesis_map import records_in
 from dwcp_operator.kube.objects import secrets
 from dwcp_operator.kube.objects.disruption import TURNS_ANNOTATION
+from dwcp_operator.kube.objects.network import public_service
 from dwcp_operator.kube.objects.site import Exposure, port_of, service
 from dwcp_operator.kube.snapshot import KubeSnapshot
 from dwcp_operator.kube.writer import TakenError, Writer
@@ -122,24 +123,38 @@ def is_budget_open(snapshot: KubeSnapshot) -> bool:
 
 
 def actions(writer: Writer, snapshot: KubeSnapshot) -> Iterator[tuple[str, Awaitable[object]]]:
-    """Reconcile the site's Service.
+    """Reconcile the Service for the site's address or the public address.
 
     We create the Service even if there is no policy yet, so that the user can set up DNS early.
     """
+    subject = snapshot.subject
+    if (public := subject.cluster.spec.public) is not None:
+        body = public_service(subject, public)
+        yield "Service for the ports of spec.public.address", writer.ensure(snapshot, body)
+    elif (unwanted := snapshot.find(SERVICE, subject.public_service)) is not None:
+        yield "Service for the ports of spec.public.address", writer.delete(unwanted)
     if (site := snapshot.subject.cluster.spec.site) is not None:
         body = service(snapshot.subject, site, _urls_in_use(snapshot))
         yield "Service for the ports of spec.site.address", writer.ensure(snapshot, body)
 
 
 def concerns(snapshot: KubeSnapshot) -> Iterator[Concern]:
-    """Warn if the site's load balancer has no external address."""
-    name = snapshot.subject.site_service
-    site_service = snapshot.find(SERVICE, name) if snapshot.subject.cluster.spec.policy else None
-    if site_service is None or site_service["spec"].get("type") != "LoadBalancer":
+    """Warn if the load balancer for the members has no external address."""
+    subject = snapshot.subject
+    if subject.cluster.spec.policy:
+        name = subject.site_service
+        field = "spec.site"
+        effect = "other sites cannot reach this one"
+    else:
+        name = subject.public_service
+        field = "spec.public"
+        effect = "clients outside cannot connect"
+    found = snapshot.find(SERVICE, name)
+    if found is None or found["spec"].get("type") != "LoadBalancer":
         return
-    if not site_service.get("status", {}).get("loadBalancer", {}).get("ingress"):
+    if not found.get("status", {}).get("loadBalancer", {}).get("ingress"):
         message = (
-            f"the Service {name} has no external address, so other sites cannot reach this one: "
-            "wait for its load balancer, or set spec.site.service.type to NodePort"
+            f"the Service {name} has no external address, so {effect}: "
+            f"wait for its load balancer, or set {field}.service.type to NodePort"
         )
         yield Concern(Reason.NO_LOAD_BALANCER, "No load balancer", message)

@@ -62,13 +62,15 @@ from dwcp_operator.status.cluster_status import available_reason, has_quorum
 from dwcp_operator.status.readiness import inconsistency_in, unusable
 from dwcp_operator.status.verdict import Reason
 from dwcp_protocol.messages.records import EpochRecord
-from dwcp_runtime.files.atomic import PUBLIC, replace_file
+from dwcp_runtime.files.atomic import replace_file
 from dwcp_runtime.files.client_directory import (
+    ADDRESS_FILE,
     CLIENT_KEY_FILE,
     GENESIS_FILE,
-    new_genesis_in,
+    cluster_files,
     no_cluster,
     read_directory,
+    write_cluster_files,
 )
 from dwcp_runtime.files.gitignore import ignore_key_file
 from dwcp_runtime.identity import Ed25519Signer
@@ -192,8 +194,16 @@ def check_client(name: str, names: Collection[str]) -> None:
         raise RefusedChangeError(f"{name} is not a client: the clients are {known}")
 
 
+def files_for_outside(layout: Layout) -> dict[str, bytes]:
+    """The files with which a client elsewhere finds and verifies the cluster. Raises OSError."""
+    files = cluster_files(layout.root)
+    if (public := open_layout(layout.root).manifest.spec.public) is not None:
+        files[ADDRESS_FILE] = public.address.encode()
+    return files
+
+
 def export_client(layout: Layout, name: str, directory: Path) -> None:
-    """Copy the files that a client needs: its key, the genesis and the epoch records.
+    """Write the files that a client needs: its key, the epoch records, and the public address.
 
     Raises RefusedChangeError, OSError.
     """
@@ -212,11 +222,7 @@ def export_client(layout: Layout, name: str, directory: Path) -> None:
         raise RefusedChangeError(f"the new key of {name} is not in force yet: see `dwcp status`")
     key = key_file.read_bytes()
     ignore_key_file(directory / CLIENT_KEY_FILE)
-    if has_files and new_genesis_in(directory, read_directory(layout.root).genesis.record):
-        (directory / layout.epochs.name).unlink(missing_ok=True)  # from before a recovery
-    for path in (layout.genesis, layout.epochs):
-        if path.exists():
-            replace_file(directory / path.name, path.read_bytes(), mode=PUBLIC)
+    write_cluster_files(directory, files_for_outside(layout))
     # Write the key last. Otherwise a client that starts at this moment could read the new key
     # together with the old records, and would refuse the key.
     replace_file(directory / CLIENT_KEY_FILE, key)

@@ -84,7 +84,8 @@ from dwcp_runtime.files.atomic import (
 )
 from dwcp_runtime.files.client_directory import EPOCHS_FILE, GENESIS_FILE
 from dwcp_runtime.files.large_files import remove_tree_gradually
-from dwcp_runtime.net.addresses import inside_url, split_address
+from dwcp_runtime.net.addresses import inside_url, join_address, listen_host, split_address
+from dwcp_runtime.net.public_address import ports_of, public_port
 
 IDENTITY_FILE: Final = "identity.key"
 WRITTEN_LAST: Final = "member.json"
@@ -339,7 +340,9 @@ class LocalPlatform:
         if (site := self._cluster.spec.site) and self._ports(name) is None:
             self._take_slot(name, site.address)
         elif self._ports(name) is None:
-            client, peer = ports.choose(2, taken=self._file.taken_ports)
+            public = self._cluster.spec.public
+            reserved = ports_of(public.address) if public else ()
+            client, peer = ports.choose(2, taken={*self._file.taken_ports, *reserved})
             new_ports = MemberPorts(name, client, peer)
             self._store(members=(*self._file.members, new_ports))
         make_directory(self._layout.volume(name).parent)
@@ -373,6 +376,10 @@ class LocalPlatform:
             await Keyring(self).ensure_token(name)
         command = member_command(self._layout, self._file, ports)
         command += template.arguments()
+        if (address := template.public_address) is not None:
+            host, _ = split_address(address)
+            listen = join_address(listen_host(host), public_port(address, name))
+            command += ["--public-listen", listen]
         if site is not None:
             command += ["--site-key", site_public_key(self.secret(SITE), self.status).hex()]
         if self._layout.token(name).exists():

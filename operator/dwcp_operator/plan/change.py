@@ -37,6 +37,7 @@ from dwcp_operator.plan.inconsistency import find_inconsistency
 from dwcp_operator.plan.observation import Desired, MemberObserved, Observed, Volume
 from dwcp_operator.plan.steps import PlanStep, WaitFor, WaitReason
 from dwcp_protocol.messages.quorum import quorum
+from dwcp_runtime.net.public_address import PORTS, slot_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +96,20 @@ def _joining(desired: Desired, observed: Observed, need: int) -> tuple[str, ...]
     # would start on the old volume.
     names = (f"{prefix}{number}" for number in count(max(numbers, default=-1) + 1))
     unused = (name for name in names if name not in taken)
-    return (*waiting, *islice(unused, need - len(waiting)))
+    running = {*ours, *observed.former}
+    return (*waiting, *islice(_with_free_ports(unused, running), need - len(waiting)))
+
+
+def _with_free_ports(names: Iterator[str], running: Collection[str]) -> Iterator[str]:
+    """Skip the names whose public port is in use, unless all ports are.
+
+    This applies to every cluster, because a public address can be added later.
+    """
+    busy = set(map(slot_of, running))
+    for name in names:
+        if slot_of(name) not in busy or len(busy) == PORTS:
+            busy.add(slot_of(name))
+            yield name
 
 
 def never_joined(observed: Observed) -> list[str]:

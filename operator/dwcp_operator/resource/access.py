@@ -31,7 +31,8 @@ from dwcp_operator.resource.fields import (
 from dwcp_operator.resource.pods import Resources
 from dwcp_operator.resource.services import GatewayService
 from dwcp_operator.resource.template import PodOverrides
-from dwcp_protocol.messages.constants import CLIENT_PREFIXES_MAX
+from dwcp_protocol.messages.constants import CLIENT_PREFIXES_MAX, DEVICE_DOCUMENTS_MAX
+from dwcp_protocol.messages.documents.devices import DOCUMENTS_PREFIX, PLACEHOLDER
 from dwcp_protocol.messages.rights import ClientRights
 
 CLIENTS_MAX: Final = 64
@@ -51,7 +52,18 @@ NO_READER: Final = (
 
 ISSUER_INCOMPLETE: Final = "has an issuer but no secretName: name the Secret for the certificate"
 
-Prefix = Annotated[str, Field(max_length=PREFIX_LENGTH_MAX)]
+
+def _prefix_problem(prefix: str) -> str | None:
+    if PLACEHOLDER not in prefix:
+        return None
+    # With `a{device}` and `{device}`, the devices `b` and `ab` would get the same document.
+    is_whole_part = all(part == PLACEHOLDER for part in prefix.split("/") if PLACEHOLDER in part)
+    if is_whole_part and prefix.startswith(DOCUMENTS_PREFIX) and not prefix.endswith("/"):
+        return None
+    return f"must name one document for each device, such as documents/reported/{PLACEHOLDER}"
+
+
+Prefix = Annotated[str, Field(max_length=PREFIX_LENGTH_MAX), checked(_prefix_problem)]
 Prefixes = Annotated[tuple[Prefix, ...], Field(strict=False, max_length=CLIENT_PREFIXES_MAX)]
 
 
@@ -93,7 +105,9 @@ class ClientSpec(Model):
     """Prefixes of the keys that the client may read. "" means all keys."""
     write: Prefixes = ()
     """Prefixes of the keys that the client may write. This does not include reading. To send
-    commands to a custom state machine, a client needs the prefix `machine/`."""
+    commands to a custom state machine, a client needs the prefix `machine/`. To delete documents,
+    it needs `delete-documents/`. A prefix such as `documents/reported/{device}` lets it enroll
+    devices, and gives each of them one document."""
     admin: bool = False
     """The client may compact, defragment, handle alarms and move the leader. It may also manage
     gateway users, and change the settings for documents (see spec.documents). Not allowed in a
@@ -108,6 +122,12 @@ class ClientSpec(Model):
         if isinstance(value, str):
             refuse(f"is only a name: write {{name: {value}, read: [PREFIX], write: [PREFIX]}}")
         return value
+
+    @model_validator(mode="after")
+    def _has_few_device_documents(self) -> Self:
+        if sum(PLACEHOLDER in prefix for prefix in set(self.write)) > DEVICE_DOCUMENTS_MAX:
+            refuse(f"gives each device too many documents: use at most {DEVICE_DOCUMENTS_MAX}")
+        return self
 
     @property
     def rights(self) -> ClientRights:

@@ -28,7 +28,7 @@ from pydantic import BaseModel
 from dwcp_operator.resource.access import DEFAULT_CLIENT, Gateway, rotation_annotation
 from dwcp_operator.resource.modes import Modes
 from dwcp_operator.resource.services import OutsideService
-from dwcp_operator.resource.sites import SharedPolicy
+from dwcp_operator.resource.sites import OwnSite, SharedPolicy
 from dwcp_protocol.messages.records import Settings
 
 _Model = TypeVar("_Model", bound=BaseModel)
@@ -41,6 +41,8 @@ class _Spec(Protocol):
     def gateway(self) -> Gateway | None: ...
     @property
     def policy(self) -> SharedPolicy | None: ...
+    @property
+    def site(self) -> OwnSite | None: ...
     @property
     def settings(self) -> Settings: ...
     @property
@@ -170,6 +172,17 @@ NO_CEL: Final = Restriction(
     is_refused=True,
 )
 """The parser accepts an expression, so that we can still show, repair and stop such a cluster."""
+REPLACED_BY_DEVICES: Final = Restriction(
+    "because each device now has its own limit",
+    lambda _usage: True,
+    "remove it, and enroll the devices with `dwcp device enroll`",
+)
+NOT_AT_A_SITE: Final = Restriction(
+    "with spec.site",
+    lambda usage: usage.spec.site is not None,
+    "remove it. Clients and devices outside use spec.site.address",
+    is_refused=True,
+)
 SHARED: Final = Restriction(
     "with spec.policy",
     lambda usage: usage.spec.policy is not None,
@@ -300,13 +313,20 @@ FIELDS: Final[Mapping[str, tuple[Restriction, ...]]] = {
     "spec.documents.strategies.priorities.client": AS_PARENT,
     "spec.documents.strategies.priorities.priority": AS_PARENT,
     "spec.documents.keepEditsDays": AS_PARENT,
-    "spec.documents.clientEditsMib": AS_PARENT,
+    "spec.documents.clientEditsMib": (REPLACED_BY_DEVICES,),
     "spec.tls": (NOT_IN_TESTS,),
     "spec.tls.secretName": (NO_MEMBER_CERTIFICATE,),
     "spec.tls.issuer": (NO_MEMBER_CERTIFICATE,),
     "spec.tls.issuer.name": AS_PARENT,
     "spec.tls.issuer.kind": AS_PARENT,
     "spec.tls.issuer.group": AS_PARENT,
+    "spec.public": (NOT_AT_A_SITE, NOT_IN_TESTS),
+    "spec.public.address": AS_PARENT,
+    "spec.public.service": (KUBERNETES_ONLY,),
+    "spec.public.service.labels": AS_PARENT,
+    "spec.public.service.annotations": AS_PARENT,
+    "spec.public.service.type": AS_PARENT,
+    "spec.public.service.loadBalancerSourceRanges": (NO_FIREWALL, NEEDS_LOAD_BALANCER),
     "spec.gateway": (NOT_IN_TESTS,),
     "spec.gateway.replicas": (KUBERNETES_ONLY,),
     "spec.gateway.client": AS_PARENT,

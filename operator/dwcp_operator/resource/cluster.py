@@ -65,6 +65,7 @@ from dwcp_operator.resource.pods import (
 )
 from dwcp_operator.resource.problems import is_notable
 from dwcp_operator.resource.recovery import RecoverySource, RecoveryStatus
+from dwcp_operator.resource.services import Public
 from dwcp_operator.resource.sites import (
     SLOTS,
     OwnSite,
@@ -291,6 +292,9 @@ class ClusterSpec(Model):
     tls: Tls | None = None
     """The certificate that the members show to clients. Absent: each member shows its own
     certificate, which clients verify against the epoch records."""
+    public: Public | None = None
+    """An address for clients and devices outside. Absent: only programs in the same Kubernetes
+    cluster, or on the same machine, reach the members."""
     gateway: Gateway | None = None
     """Gateways for programs that use etcd's API. Absent: none."""
     log_retention: Size | None = None
@@ -726,4 +730,5 @@ class DWCPCluster(Model):
             tracing=self.spec.tracing,
             restart=None if restart is None else restart[:253],
             machine=(self.spec.policy or self.spec).machine,
+            public_address=self.spec.public.address if self.spec.public else None,
         )

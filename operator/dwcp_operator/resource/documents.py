@@ -24,7 +24,6 @@ from dwcp_protocol.messages.reasons import sentence
 
 STRATEGIES_MAX: Final = 64
 DAY_S: Final = 86_400
-MEBIBYTE: Final = 1_048_576
 
 _COHERENT: Final[list[JsonValue]] = [
     {
@@ -128,8 +127,7 @@ class Documents(Model):
     edits even after being offline for more than this many days. Absent: 7 days."""
 
     client_edits_mib: Annotated[int, Field(ge=1, le=1_048_576)] | None = None
-    """The maximum size of one client's edits in all documents together, in MiB. Further edits wait
-    at the client until old ones are deleted. Absent: no limit."""
+    """No longer used. The field remains so that manifests of release 0.3.0 stay valid."""
 
     @model_validator(mode="after")
     def _has_no_duplicate_strategy(self) -> Self:
@@ -149,8 +147,4 @@ class Documents(Model):
         """Convert to the wire format."""
         days = self.keep_edits_days
         rules = tuple(strategy.rule() for strategy in self.strategies)
-        return DocumentSettings(
-            rules,
-            retention_s=0 if days is None else days * DAY_S,
-            author_bytes=(self.client_edits_mib or 0) * MEBIBYTE,
-        )
+        return DocumentSettings(rules, retention_s=0 if days is None else days * DAY_S)

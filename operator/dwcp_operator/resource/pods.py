@@ -202,6 +202,8 @@ class PodTemplate(Model):
     machine: MachineSpec | None = None
     """The custom state machine and its version. A member refuses to start without the code for that
     version. Restarting does not activate the version: all members switch to it together later."""
+    public_address: str | None = None
+    """The value of spec.public.address."""
 
     def arguments(self) -> list[str]:
         """The command-line options of a member."""

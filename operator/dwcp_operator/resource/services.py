@@ -1,8 +1,8 @@
 """The fields of a DWCPCluster for the Services that are reachable from outside Kubernetes.
 
-One Service leads to the gateways, which serve the etcd API. The second Service is for a cluster
-that spans several sites, such as data centers. It lets the other sites reach the members at this
-site. Field docstrings become the descriptions in the CRD.
+One Service leads to the gateways, which serve the etcd API. The other one leads to the members. It
+has the cluster's public address, or the address of a site. Field docstrings become the descriptions
+in the CRD.
 """
 
 from __future__ import annotations
@@ -12,8 +12,10 @@ from typing import Annotated, Final, Literal
 
 from pydantic import Field
 
-from dwcp_operator.resource.fields import checked
+from dwcp_operator.resource.fields import EMPTY, Model, cel, checked
 from dwcp_operator.resource.metadata import ExtraMetadata
+from dwcp_protocol.cluster.site_rules import is_address
+from dwcp_runtime.net.public_address import PORTS, ports_of
 
 NAMES_MAX: Final = 32
 RANGES_MAX: Final = 64
@@ -34,8 +36,14 @@ _REST: Final = "([a-z0-9-]{0,61}[a-z0-9])?"
 _NAME: Final = f"^(([*][.])?([a-z0-9]{_REST}[.])*[a-z]{_REST}|{_IPV4}|{_IPV6})$"
 _RANGE: Final = f"^({_IPV4}/(3[0-2]|[12]?[0-9])|({_IPV6})/(12[0-8]|1[01][0-9]|[1-9]?[0-9]))$"
 _HOST: Final = rf"([a-z0-9]{_REST}[.])*[a-z]{_REST}|{_IPV4}|\[({_IPV6.replace('A-F', '')})\]"
-ADDRESS_PATTERN: Final = f"^({_HOST}):([1-9][0-9]{{0,3}}|([1-5][0-9]|6[0-4])[0-9]{{3}})$"
+_ADDRESS: Final = f"^({_HOST}):([1-9][0-9]{{0,3}}|([1-5][0-9]|6[0-4])[0-9]{{3}})$"
 """HOST:PORT in lower case, with a port below 65000."""
+_BAD_ADDRESS: Final = f"is not a host and the first of {PORTS} ports, such as paris.example:7000"
+
+
+def _address_problem(text: str) -> str | None:
+    is_valid = is_address(text) and len(ports_of(text)) == PORTS
+    return None if is_valid else _BAD_ADDRESS
 
 
 def _name_problem(text: str) -> str | None:
@@ -48,6 +56,11 @@ def _range_problem(text: str) -> str | None:
     return None if re.fullmatch(_RANGE, text) else f"is not a range of addresses: {advice}"
 
 
+Address = Annotated[
+    str,
+    Field(max_length=255, json_schema_extra=cel((f"self.matches(r'{_ADDRESS}')", _BAD_ADDRESS))),
+    checked(_address_problem),
+]
 _Name = Annotated[
     str, Field(max_length=253, json_schema_extra={"pattern": _NAME}), checked(_name_problem)
 ]
@@ -57,7 +70,7 @@ _Range = Annotated[
 
 
 class OutsideService(ExtraMetadata):
-    """The fields that both Services have."""
+    """The fields that all these Services have."""
 
     type: Literal["ClusterIP", "NodePort", "LoadBalancer"]
     load_balancer_source_ranges: Annotated[
@@ -82,12 +95,27 @@ class GatewayService(OutsideService):
     accepts connections only if it runs a gateway."""
 
 
-class SiteService(OutsideService):
-    """The Service through which other sites reach this site's members."""
+class PublicService(OutsideService):
+    """The Service through which callers outside reach the members."""
 
     type: Literal["ClusterIP", "NodePort", "LoadBalancer"] = "LoadBalancer"
-    """The type of the Service. With NodePort, the site's ports (see spec.site.address) are opened
-    on the nodes. Use ClusterIP if you run your own proxy. The proxy must not terminate TLS."""
+    """The type of the Service. With NodePort, the ports of the address are opened on the nodes. Use
+    ClusterIP if you run your own proxy. The proxy must not terminate TLS."""
+
+
+class Public(Model):
+    """Where clients and devices outside reach the members."""
+
+    address: Address
+    """A host and the first of 20 ports, such as dwcp.example:7000. Each port leads to one member,
+    and serves no metrics or status. A change restarts members one at a time."""
+    service: PublicService = Field(default_factory=PublicService, json_schema_extra=EMPTY)
+    """The Service for these ports."""
+
+
+class SiteService(PublicService):
+    """The Service through which other sites reach this site's members."""
+
     external_traffic_policy: Literal["Cluster", "Local"] = "Local"
     """With `Local`, members see the real source addresses, and can limit the connections of each
     site separately. Your network must then route each member's traffic to that member's node. With

@@ -20,12 +20,12 @@ from pydantic import Field, model_validator
 
 from dwcp_operator.resource import rules
 from dwcp_operator.resource.access import ClientSpec
-from dwcp_operator.resource.fields import DURATION, EMPTY, Label, Model, Size, cel, checked, refuse
+from dwcp_operator.resource.fields import DURATION, EMPTY, Label, Model, Size, checked, refuse
 from dwcp_operator.resource.modes import Modes
 from dwcp_operator.resource.pods import MachineSpec, machine_setting
-from dwcp_operator.resource.services import ADDRESS_PATTERN, SiteService
+from dwcp_operator.resource.services import Address, SiteService
 from dwcp_operator.resource.store import AppendOnly
-from dwcp_protocol.cluster.site_rules import is_address, policy_problem
+from dwcp_protocol.cluster.site_rules import policy_problem
 from dwcp_protocol.cluster.volume import QUOTA_BYTES_MAX
 from dwcp_protocol.messages import sites as wire
 from dwcp_protocol.messages.constants import (
@@ -37,8 +37,9 @@ from dwcp_protocol.messages.constants import (
 from dwcp_protocol.messages.records import DEFAULTS, Member, Origin, Settings
 from dwcp_protocol.messages.signing import SIGNATURE_BYTES, ZERO_HASH
 from dwcp_runtime.net.addresses import join_address, split_address
+from dwcp_runtime.net.public_address import PORTS, ports_of
 
-SLOTS: Final = 10
+SLOTS: Final = PORTS // 2
 """How many replicas a site can run at once. Each replica uses two consecutive ports. If the site's
 address has port 7000, the replicas use the ports 7000 to 7019."""
 NAME_LENGTH_MAX: Final = 16
@@ -48,9 +49,6 @@ NAMES_TOO_LONG: Final = (
     f"metadata.name and spec.site.name are too long: use {NAMES_LENGTH_MAX} characters in total"
 )
 TOO_MANY_CLIENTS: Final = f"is too long for a site: list at most {SITE_CLIENTS_MAX} clients"
-_BAD_ADDRESS: Final = (
-    f"is not a host and the first of {2 * SLOTS} ports, such as paris.example:7000"
-)
 NEEDS_SITE: Final = ".policy needs spec.site: add its name and address"
 UNFIT: Final = (
     f".site needs spec.trust Byzantine, at most {SLOTS - 1} replicas, and no spec.tls.secretName"
@@ -59,8 +57,7 @@ UNFIT: Final = (
 
 def slot_ports(address: str) -> range:
     """The client ports of a site's replicas. A replica's peer port is its client port plus one."""
-    _, first = split_address(address)
-    return range(first, min(first + 2 * SLOTS, 65_535), 2)
+    return ports_of(address)[::2]
 
 
 def slot_urls(address: str) -> tuple[str, ...]:
@@ -69,24 +66,11 @@ def slot_urls(address: str) -> tuple[str, ...]:
     return tuple(f"https://{join_address(host, port)}" for port in slot_ports(address))
 
 
-def _address_problem(text: str) -> str | None:
-    if is_address(text) and len(slot_ports(text)) == SLOTS:
-        return None
-    return _BAD_ADDRESS
-
-
 def _hex_problem(text: str) -> str | None:
     is_valid = re.fullmatch("[0-9a-f]{64}", text)
     return None if is_valid else "is not 64 hex digits: copy that site's whole line again"
 
 
-Address = Annotated[
-    str,
-    Field(
-        max_length=255, json_schema_extra=cel((f"self.matches(r'{ADDRESS_PATTERN}')", _BAD_ADDRESS))
-    ),
-    checked(_address_problem),
-]
 Hex = Annotated[
     str, Field(json_schema_extra={"pattern": rules.HASH_PATTERN}), checked(_hex_problem)
 ]

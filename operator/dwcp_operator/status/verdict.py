@@ -84,6 +84,7 @@ class Reason(StrEnum):
     DOMINANT_SITE = "SiteHoldsTooMany"
     VETO = "SiteHasVeto"
     NO_LOAD_BALANCER = "NoLoadBalancer"
+    SHARED_PORT = "SharedPort"
     SITE_UNREACHABLE = "SiteUnreachable"
     NO_POLICY = "NoPolicy"
     SITE_EVICTED = "SiteEvicted"

@@ -27,7 +27,6 @@ MeasuredLimit = Literal[
     "allowance-bytes",
     "account-bytes",
     "document-bytes",
-    "edit-bytes",
     "documents",
     "leases",
     "sessions",

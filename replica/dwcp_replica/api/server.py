@@ -1,7 +1,8 @@
 """The HTTP server on a replica's client port. It maps each path to its handler.
 
 node/process.py starts the server before the replica has joined a cluster, because the operator
-sets up a new replica through it. A second, optional port serves only /metrics.
+sets up a new replica through it. There are two optional ports: one serves only /metrics, and the
+*public* one only what clients outside need.
 """
 
 from __future__ import annotations
@@ -65,7 +66,6 @@ class ApiServer:
             app.router.add_get(NOTICE_PATH, notices.get)
             app.router.add_put(NOTICE_PATH, notices.put)
         epochs = EpochsHandler(host)
-        app.router.add_get("/dwcp/v1/epochs", epochs.get)
         app.router.add_post("/dwcp/v1/orders", epochs.post)
         backup = BackupHandler(host)
         app.router.add_get("/dwcp/v1/backup", backup.get)
@@ -73,10 +73,15 @@ class ApiServer:
         app.router.add_post("/dwcp/v1/backup/documents", backup.documents)
         app.router.add_get("/dwcp/v1/backup/witness", backup.witness)
         app.router.add_post("/dwcp/v1/keys", epochs.keys)
-        app.router.add_post("/dwcp/v1/envelopes", envelopes.post)
-        app.router.add_get("/dwcp/v1/connect", self._connect.get)
         self._documents = DocumentsHandler(host, metrics)
-        self._documents.routes(app)
+        # Behind a load balancer, only the port tells us that a caller comes from outside.
+        public_app = web.Application(middlewares=[problems.middleware])
+        public_app.on_response_prepare.append(drop_default_headers)
+        for served in (app, public_app):
+            served.router.add_get("/dwcp/v1/epochs", epochs.get)
+            served.router.add_post("/dwcp/v1/envelopes", envelopes.post)
+            served.router.add_get("/dwcp/v1/connect", self._connect.get)
+            self._documents.routes(served)
         self._sockets = (
             self._connect.sockets,
             self._documents.sockets,
@@ -87,6 +92,7 @@ class ApiServer:
         metrics_app = web.Application()
         metrics_app.router.add_get("/metrics", observe.metrics)
         self._port = HttpServer(runner_of(app, _SHUTDOWN_TIMEOUT_S), metrics.refused)
+        self.public_port = HttpServer(runner_of(public_app, _SHUTDOWN_TIMEOUT_S), metrics.refused)
         self.metrics_port = HttpServer(runner_of(metrics_app, _SHUTDOWN_TIMEOUT_S), metrics.refused)
 
     @web.middleware
@@ -123,4 +129,5 @@ class ApiServer:
         """Close every connection and stop listening."""
         await self.disconnect_clients()
         await self._port.close()
+        await self.public_port.close()
         await self.metrics_port.close()

@@ -54,6 +54,7 @@ class NodeConfig:
     - `restore_tls`: the directory with the TLS files for that URL
     - `site_key`: the public key of our site
     - `metrics_listen`: a port for `/metrics` that other sites cannot reach
+    - `public_listen`: a port for clients outside, without metrics and status
     """
 
     data: Path
@@ -74,4 +75,5 @@ class NodeConfig:
     restore_tls: Path | None = None
     site_key: bytes | None = None
     metrics_listen: Address | None = None
+    public_listen: Address | None = None
     limits: NodeLimits = field(default_factory=NodeLimits)

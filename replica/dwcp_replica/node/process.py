@@ -195,6 +195,9 @@ class ReplicaProcess:
             metrics_listen = self.config.metrics_listen
             if metrics_listen is not None:
                 await self._api.metrics_port.start(metrics_listen.host, metrics_listen.port, None)
+            public_listen = self.config.public_listen
+            if public_listen is not None:
+                await self._api.public_port.start(public_listen.host, public_listen.port, context)
             _log.info("listening", extra={"phase": self.phase, "port": listen.port})
             with standing_in(sockets, context, self.long_work):
                 code = await self._serve(tasks)

@@ -36,6 +36,7 @@ from dwcp_protocol.messages.records import (
     decode_genesis,
     is_complete,
 )
+from dwcp_runtime.files.atomic import PUBLIC, replace_file
 from dwcp_runtime.identity import Ed25519Signer, Ed25519Verifier, KeyFileError
 from dwcp_runtime.net.addresses import split_address
 from dwcp_runtime.tls.trust import ReloadingAuthority, Trust, pinned
@@ -47,6 +48,7 @@ EPOCHS_FILE: Final = "epochs.msgpack"
 LEARNED_FILE: Final = "learned.msgpack"
 ADDRESS_FILE: Final = "public-address"
 DEVICE_FILE: Final = "device.json"
+CLUSTER_FILES: Final = (GENESIS_FILE, EPOCHS_FILE, AUTHORITY_FILE, ADDRESS_FILE)
 REPLACED_MEMBERS_ADVICE: Final = "If all these members were replaced, export this client again"
 OUTDATED_FILES_ADVICE: Final = (
     "Servers with unknown keys answer at the members' addresses. If all members were replaced, or "
@@ -190,6 +192,22 @@ def parse_files(files: Mapping[str, bytes]) -> ClientFiles:
         raise BadCluster(f"the client's Secret: {error}") from None
     except (KeyError, ValueError, msgspec.DecodeError, ssl.SSLError):
         raise BadCluster("the client's Secret is damaged: restore it") from None
+
+
+def cluster_files(directory: Path) -> dict[str, bytes]:
+    """Read the files that are the same for all clients. Raises OSError."""
+    paths = (directory / name for name in CLUSTER_FILES)
+    return {path.name: path.read_bytes() for path in paths if path.exists()}
+
+
+def write_cluster_files(directory: Path, files: Mapping[str, bytes]) -> None:
+    """Make the directory's CLUSTER_FILES equal to those in `files`. Raises OSError."""
+    for name in CLUSTER_FILES:
+        if name not in files:
+            (directory / name).unlink(missing_ok=True)
+    for name in CLUSTER_FILES:
+        if name in files:
+            replace_file(directory / name, files[name], mode=PUBLIC)
 
 
 def is_export(directory: Path) -> bool:

@@ -15,16 +15,20 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 from dwcp_operator.kube.objects import gateway
 from dwcp_operator.kube.objects.names import Object, Subject, manifest
 from dwcp_operator.resource.access import Tls
+from dwcp_runtime.net.addresses import split_address
 
 
 def members(subject: Subject) -> Object:
     """One certificate that covers the names of all current and future members."""
     tls = subject.cluster.spec.tls
     assert tls is not None, "spec.tls must be set"
-    hosts = (
+    hosts = [
         f"*.{subject.members_service}.{subject.namespace}.svc",
         f"{subject.client_service}.{subject.namespace}.svc",
-    )
+    ]
+    if (public := subject.cluster.spec.public) is not None:
+        public_host, _ = split_address(public.address)
+        hosts.append(public_host)
     return _certificate(subject, subject.name, tls, hosts)
 
 
@@ -47,7 +51,7 @@ def names_and_addresses(hosts: Iterable[str]) -> tuple[list[str], list[IPv4Addre
     return names, addresses
 
 
-def _certificate(subject: Subject, name: str, tls: Tls, hosts: tuple[str, ...]) -> Object:
+def _certificate(subject: Subject, name: str, tls: Tls, hosts: Iterable[str]) -> Object:
     assert tls.issuer is not None, "an issuer must be set"
     dns_names, addresses = names_and_addresses(hosts)
     spec = {

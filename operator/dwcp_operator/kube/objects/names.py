@@ -42,6 +42,8 @@ METRICS_PORT: Final = 7422
 Without sites, metrics are served on the client port. With sites, that would reveal the metrics to
 the other sites, which can reach the client port.
 """
+PUBLIC_PORT: Final = 7423
+"""The port behind `spec.public.address`."""
 ORIGIN_PORT: Final = 7431
 PROGRESS_PORT: Final = 7432
 SERVE_PORT: Final = 7430
@@ -194,6 +196,11 @@ class Subject:
     def members_service(self) -> str:
         """The headless Service that gives each member a name."""
         return f"{self.name}-members"
+
+    @property
+    def public_service(self) -> str:
+        """The Service through which clients outside reach the members."""
+        return f"{self.name}-public"
 
     @property
     def site_service(self) -> str:

@@ -18,16 +18,19 @@ from dwcp_operator.kube.objects.names import (
     CLIENT_PORT,
     MEMBER_LABEL,
     PEER_PORT,
+    PUBLIC_PORT,
     RESTORED_LABEL,
     Object,
     Subject,
     manifest,
 )
+from dwcp_operator.kube.objects.network import public_port_name
 from dwcp_operator.kube.objects.resources import MEMBER_REQUESTS, with_defaults
 from dwcp_operator.kube.objects.secrets import CERTIFICATE, PRIVATE_KEY, TOKEN
 from dwcp_operator.kube.objects.site import Exposure, is_local
 from dwcp_operator.resource.pods import PodTemplate, tracing_variables
 from dwcp_operator.resource.template import with_overrides
+from dwcp_runtime.net.public_address import public_port
 from dwcp_runtime.server.probe_settings import (
     LIVENESS_FAILURES_MAX,
     LIVENESS_PERIOD_S,
@@ -208,6 +211,10 @@ def _container(
 ) -> Object:
     ports = exposure.ports() if exposure else {"client": CLIENT_PORT, "peer": PEER_PORT}
     client_port_name = next(iter(ports))
+    public_arguments = []
+    if template.public_address is not None:
+        ports[public_port_name(public_port(template.public_address, member))] = PUBLIC_PORT
+        public_arguments = ["--public-listen", f":{PUBLIC_PORT}"]
     tracing = tracing_variables(template.tracing, f"{subject.name}-member")
     return {
         "name": CONTAINER,
@@ -220,6 +227,7 @@ def _container(
             *("--client-listen", f":{CLIENT_PORT}"),
             *("--peer-listen", f":{PEER_PORT}"),
             *template.arguments(),
+            *public_arguments,
             *(exposure.arguments() if exposure else ()),
         ],
         # If a member finds its volume unusable, it keeps running instead of exiting. The operator

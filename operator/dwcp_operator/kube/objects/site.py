@@ -1,28 +1,22 @@
 """Builds the Service through which other sites reach this site's members.
 
 Each member has two public ports: a client port, and a peer port whose number is one higher.
-
-Each port of the Service forwards to a named container port, and only one Pod has a port of that
-name. So a single load balancer can reach each member individually. The load balancer does not
-change when a member is replaced.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from ipaddress import ip_network
 from typing import Any, Final
 
 from dwcp_operator.kube.objects.names import (
-    ALL_FAMILIES,
     CLIENT_PORT,
     METRICS_PORT,
     PEER_PORT,
     Object,
     Subject,
-    manifest,
 )
+from dwcp_operator.kube.objects.network import outside_service
 from dwcp_operator.resource.sites import OwnSite, slot_ports
 from dwcp_runtime.net.addresses import join_address, split_address
 
@@ -94,7 +88,6 @@ def service(subject: Subject, site: OwnSite, urls: Iterable[str]) -> Object:
     `urls` are the URLs of existing members. Their ports stay in the Service, even if the site's
     address has changed.
     """
-    asked = site.service
     own_ports = slot_ports(site.address)
     client_ports = {*own_ports, *map(port_of, urls)}
     peer_ports = {port + 1 for port in client_ports}
@@ -103,19 +96,12 @@ def service(subject: Subject, site: OwnSite, urls: Iterable[str]) -> Object:
     # server would refuse the whole Service.
     node_ports = {*own_ports, *(port for port in client_ports if port in _USUAL_NODE_PORTS)}
     node_ports |= {port + 1 for port in node_ports}
-    ports = []
-    for port in sorted(client_ports | peer_ports):
-        entry = {"name": _name(port), "port": port, "targetPort": _name(port)}
-        if asked.type == "NodePort" and port in node_ports:
-            entry["nodePort"] = port
-        ports.append(entry)
-    spec: Object = {"type": asked.type, **ALL_FAMILIES, "selector": subject.selector}
-    # Route to unready Pods too, because a member becomes ready only after other sites reach it.
-    spec |= {"publishNotReadyAddresses": True, "ports": ports}
-    if asked.type != "ClusterIP":
-        spec["externalTrafficPolicy"] = "Local" if is_local(subject) else "Cluster"
-    ranges = asked.load_balancer_source_ranges
-    if asked.type == "LoadBalancer" and ranges:
-        spec["loadBalancerSourceRanges"] = [str(ip_network(cidr, strict=False)) for cidr in ranges]
-    metadata = asked.added_to(subject.metadata(subject.site_service))
-    return manifest("v1", "Service", metadata, spec=spec)
+    ports = {port: _name(port) for port in client_ports | peer_ports}
+    return outside_service(
+        subject,
+        subject.site_service,
+        site.service,
+        ports,
+        node_ports=node_ports,
+        is_local=is_local(subject),
+    )
