@@ -40,6 +40,7 @@ from dwcp_replica.node.supervisor import leaves
 from dwcp_replica.node.watchdog import Watchdog
 from dwcp_replica.store.failed_steps import MachineError
 from dwcp_replica.store.machine import load_machine
+from dwcp_runtime import system
 from dwcp_runtime.logs.json_log import LogFormat, configure_logging
 from dwcp_runtime.tls.certificates import TlsFiles
 
@@ -177,6 +178,7 @@ def _run(config: NodeConfig) -> int:
     """Run the event loop. Any unhandled error is logged and ends the process."""
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     collect_rarely(GARBAGE_OBJECTS)
+    system.map_large_buffers()
     try:
         with asyncio.Runner(loop_factory=EventLoop) as runner:
             return runner.run(_run_process(config))

@@ -159,7 +159,7 @@ class Ed25519Verifier:
     `Verifier.verify` explains `message_id`.
     """
 
-    def __init__(self, remembered_max: int = 65_536) -> None:
+    def __init__(self, remembered_max: int = 16_384) -> None:
         # A plain dict would be slow here: to find its oldest entry, it scans past all deleted
         # entries.
         self._valid: OrderedDict[bytes, None] = OrderedDict()

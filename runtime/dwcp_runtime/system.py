@@ -31,6 +31,8 @@ TCP_INFO: Final[int | None] = getattr(socket, "TCP_INFO", None) if IS_LINUX else
 """The socket option that returns Linux's statistics of a connection."""
 _ROUND_TRIPS: Final = struct.Struct("=68xI76xI")
 """Extracts `tcpi_rtt` and `tcpi_min_rtt` from `struct tcp_info` (linux/tcp.h)."""
+_M_MMAP_THRESHOLD: Final = -3  # from malloc.h
+_TLS_BUFFER_BYTES: Final = 256 * 1024
 _FAR_SHORTEST_US: Final = 5000
 """A peer is far away if its shortest round trip takes at least this long.
 
@@ -242,6 +244,19 @@ def ephemeral_start() -> int:
         return int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_bytes().split()[0])
     except (OSError, ValueError, IndexError):
         return _EPHEMERAL_DEFAULT
+
+
+def map_large_buffers() -> None:
+    """Make glibc take each block of 256 KiB or more from the kernel, and not from its heap.
+
+    Each TLS connection has a buffer of that size, and uses little of it. Normally, glibc raises
+    this threshold by itself. New buffers then land on pages that are already in use, and a server
+    with many connections grows whenever they reconnect.
+    """
+    from ctypes import CDLL
+
+    if IS_LINUX and (mallopt := getattr(CDLL(None), "mallopt", None)):
+        mallopt(_M_MMAP_THRESHOLD, _TLS_BUFFER_BYTES)
 
 
 def thread_ms() -> float:
