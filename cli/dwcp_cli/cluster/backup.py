@@ -507,7 +507,7 @@ def _announce_restore(verified: Verified, new_dir: Path) -> None:
     if verified.finding.is_proven:
         say(f"{verified.finding}.")
     say(f"Restoring revision {verified.revision}, written at {when}, into {new_dir}.")
-    say(f"Note: {verified.logins}.")
+    say(f"Note: {verified.old_rights}.")
     if verified.warning:
         warn(verified.warning)
     warn(OLD_EXPORTS_WARNING)

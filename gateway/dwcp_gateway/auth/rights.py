@@ -86,7 +86,7 @@ NEEDS: Final = {
         Maintenance="Status Alarm",  # changing an alarm needs root
         Auth="UserGet RoleGet",
         Console="session clusters keys key value authors watch leases edit revoke "
-        "document documents",
+        "document documents table",
     ),
     **_methods(
         Need.ROOT,

@@ -77,6 +77,7 @@ class Verified:
     - `files`: the stored backups that a recovery has chosen.
     - `state_bytes`: the size of the restored state on a member's disk.
     - `has_logins`: whether the gateways ask for a login.
+    - `has_devices`: whether any device is enrolled.
     - `is_complete`: whether we know of every write that the cluster has acknowledged.
     """
 
@@ -93,6 +94,7 @@ class Verified:
     files: tuple[str, ...] = field(default=(), compare=False)
     state_bytes: int = field(default=0, compare=False)
     has_logins: bool = False
+    has_devices: bool = False
     is_complete: bool = field(default=False, compare=False)
 
     @property
@@ -113,12 +115,18 @@ class Verified:
         else:
             verdict = "nobody can know whether the newest writes are lost"
         log = f"{verdict}; entries up to {self.origin.index} are recovered"
-        logins = self.logins if self.files else ""
-        return "; ".join(filter(None, (log, self.warning, logins)))
+        rights = self.old_rights if self.files else ""
+        return "; ".join(filter(None, (log, self.warning, rights)))
 
     @property
-    def logins(self) -> str:
-        """Say how a start from this backup may widen the rights at the gateways."""
+    def old_rights(self) -> str:
+        """Say how a start from this backup may widen anybody's rights."""
+        if not self.has_devices:
+            return self._logins
+        return f"{self._logins}; devices that you have revoked since the backup are enrolled again"
+
+    @property
+    def _logins(self) -> str:
         if self.has_logins:
             return "the gateways' users, passwords and roles go back to those in the backup"
         return (
@@ -339,7 +347,8 @@ class Replay:
             raise BackupError(str(error)) from None
         importer = self.importer
         assert importer.origin is not None, "a whole backup was read"
-        accounts = importer.flush().key_store.accounts.get(AccountsGetRequest(), is_admin=False)
+        key_store = importer.flush().key_store
+        accounts = key_store.accounts.get(AccountsGetRequest(), is_admin=False)
         return Verified(
             importer.origin,
             importer.epoch_record(importer.origin.epoch),
@@ -353,6 +362,7 @@ class Replay:
             self.end,
             state_bytes=self._state_records.used_bytes + self._state_records.held_bytes,
             has_logins=accounts.enabled,
+            has_devices=not key_store.devices.is_empty,
         )
 
     def _select(self, part: BackupPart) -> Iterator[BackupPart]:

@@ -16,7 +16,7 @@ from dwcp_protocol.cluster.volume import MIB, VOLUME_PER_QUOTA
 from dwcp_protocol.messages.quorum import SIZES
 from dwcp_protocol.messages.records import EpochRecord, ModePolicy, Settings
 
-NOT_IN_A_BACKUP: Final = ("gateway", "replaceAfter", "storage", "tls", "tracing")
+NOT_IN_A_BACKUP: Final = ("gateway", "public", "replaceAfter", "storage", "tls", "tracing")
 """The spec fields that an epoch record lacks. It also lacks all settings for Kubernetes."""
 _OWNED_BY_SITES: Final = ("clients", "logRetention")
 _DEFAULT_VOLUME_MIB: Final = 1024

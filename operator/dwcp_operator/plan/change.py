@@ -95,15 +95,16 @@ def _joining(desired: Desired, observed: Observed, need: int) -> tuple[str, ...]
     # A name is never reused. The former member's volume is kept under that name, so the new replica
     # would start on the old volume.
     names = (f"{prefix}{number}" for number in count(max(numbers, default=-1) + 1))
-    unused = (name for name in names if name not in taken)
-    running = {*ours, *observed.former}
-    return (*waiting, *islice(_with_free_ports(unused, running), need - len(waiting)))
+    unused: Iterator[str] = (name for name in names if name not in taken)
+    if desired.site is None:
+        unused = _with_free_ports(unused, {*ours, *observed.former})
+    return (*waiting, *islice(unused, need - len(waiting)))
 
 
 def _with_free_ports(names: Iterator[str], running: Collection[str]) -> Iterator[str]:
     """Skip the names whose public port is in use, unless all ports are.
 
-    This applies to every cluster, because a public address can be added later.
+    We do this even without a public address, because one can be added later.
     """
     busy = set(map(slot_of, running))
     for name in names:

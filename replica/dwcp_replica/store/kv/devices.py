@@ -66,6 +66,11 @@ class DeviceTable:
         self._access = access
         self._meter = meter
 
+    @property
+    def is_empty(self) -> bool:
+        """True if no device is enrolled."""
+        return not any(self._counts().values())
+
     def get(self, name: str) -> Device | None:
         """Return an enrolled device, or None."""
         stored = self._stored(name)
