@@ -59,6 +59,7 @@ VALUES = [
     *(example(types.type_info(cls)) for cls in PUBLIC if isinstance(cls, type(Struct))),
     dwcp.Code.NOT_FOUND,
     dwcp.Change((b"head",), {"a": [1]}),
+    dwcp.DocumentChange("notes", {"a": [1]}),
     dwcp.UnsentEdit(1, (("a",),)),
     dwcp.Snapshot({b"a": b"1"}, 3),
     dwcp.Key("a").version > 1,

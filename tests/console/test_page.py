@@ -212,6 +212,26 @@ def test_two_windows_edit_one_document(
     axe(page)
 
 
+def test_a_fleet_is_a_live_table_that_can_be_searched(
+    page: Page, console: str, cluster: Cluster, axe: Check
+) -> None:
+    def report(name: str, firmware: int) -> None:
+        cluster.dwcp("doc edit", f"reported/{name}", "--set", f"firmware={firmware}")
+
+    report("pump", 1)
+    report("valve", 2)
+    page.goto(f"{console}#/documents?prefix=reported/")
+    page.get_by_role("link", name="Show them as a table").click()
+    names = page.get_by_role("rowheader")
+    expect(names).to_have_text(["reported/pump", "reported/valve"])
+    axe(page)
+    page.get_by_label("Search the table").fill("firmware=2")
+    expect(names).to_have_text(["reported/valve"])
+    report("fan", 2)
+    cluster.dwcp("doc delete", "reported/valve")
+    expect(names).to_have_text(["reported/fan"])
+
+
 def test_a_keystroke_whose_answer_is_lost_is_applied_once(
     page: Page, console: str, cluster: Cluster
 ) -> None:

@@ -26,7 +26,7 @@ NAMES = sorted(
 WHOLE = {
     "tutorial/local.md": "docs/test_tutorial.py",
     "tutorial/sites.md": "docs/test_tutorial.py",
-    "tutorial/fleet.md": "docs/test_tutorial.py",
+    "tutorial/fleet.md": "kube/guides/test_tutorial.py",
     "tutorial/tour.md": "docs/test_tutorial.py",
     "tutorial/kubernetes.md": "kube/guides/test_tutorial.py",
     "how-to/operations.md": "docs/test_handbook.py",

@@ -20,7 +20,6 @@ ROOT = Path(__file__).resolve().parents[2]
     [
         "local.md",
         pytest.param("sites.md", marks=pytest.mark.slow),
-        pytest.param("fleet.md", marks=pytest.mark.slow),
         pytest.param("tour.md", marks=pytest.mark.slow),
     ],
 )

@@ -55,7 +55,7 @@ def test_a_prefix_is_named_before_and_after_it_is_full(tmp_path: Path) -> None:
             assert "allowance-bytes (site/paris): 18% used" in printed
             assert ratios(paris)["prefix-bytes", "paris/"] >= 0.99
             measured = {limit for limit, _ in ratios(paris)}
-            assert measured == set(get_args(MeasuredLimit)) - {"edit-bytes"}  # not used with sites
+            assert measured == set(get_args(MeasuredLimit))
             assert ohio.condition("LimitReached")["reason"] == "WithinLimits"
             assert max(ratios(ohio).values()) < 0.75
 

@@ -150,8 +150,8 @@ def test_an_offline_edit_causes_a_conflict_that_a_user_settles(
     watched = sessions.doc("ann", "watch", "--count", "1")
     assert json.loads(watched.splitlines()[-1]) == {"title": "both"}
 
-    assert "plan" in json.loads(shared.here("doc list", "-o", "json"))
-    assert shared.here("doc list", "pl") == "plan\n"
+    assert "plan" in json.loads(shared.here("doc list", "--names-only", "-o", "json"))
+    assert shared.here("doc list", "pl", "--names-only") == "plan\n"
     for command in ("get", "conflicts", "history"):
         assert "Did you mean 'plan'?" in shared.refused(f"doc {command}", "plam")
     offline = ("doc get", "plam", "--offline")

@@ -63,12 +63,12 @@ async def test_creating_and_deleting_reaches_no_limit(
 async def test_a_full_local_disk_does_not_hide_that_a_document_was_deleted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def fail(*_: object) -> None:
+    def fail(*_: object, **_options: object) -> None:
         raise DocumentFileFull("no disk space")
 
     async with cluster(tmp_path / "members") as here, here.client(0, tmp_path / "copy") as ann:
         await write(ann, "notes", "text")
-        monkeypatch.setattr(synchronizer_of(ann.doc("notes"))._file, "replace", fail)
+        monkeypatch.setattr(synchronizer_of(ann.doc("notes"))._file, "_write", fail)
         assert await ann.delete_document("notes")
 
 

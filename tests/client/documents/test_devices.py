@@ -208,3 +208,20 @@ async def test_a_watch_follows_documents_as_they_come_and_go(tmp_path: Path) -> 
             await until_shown("late", None)
         with pytest.raises(errors.Refused, match="to read keys that begin with"):
             devices.enroller.watch_documents("reported/")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+async def test_a_dashboard_follows_five_thousand_documents(tmp_path: Path) -> None:
+    names = {f"reported/{number}" for number in range(5000)}
+    async with fleet(tmp_path) as devices, devices.here.client(0) as dashboard:
+        changes = dashboard.watch_documents("reported/")
+        async with aclosing(changes):
+            for reports in (1, 2):
+                for name in names:
+                    count(devices.admin.doc(name))
+                missing = set(names)
+                while missing:
+                    change = await anext(changes)
+                    if change.view == {"reports": reports}:
+                        missing.discard(change.name)

@@ -15,7 +15,6 @@ from dwcp.documents._sync import log_route
 from dwcp.documents._sync.edit_sender import LOGGED_DOCUMENTS_MAX, now_ms
 from dwcp_protocol.cluster.switch import AdminOrder
 from dwcp_protocol.messages.documents.gossip import sign_read_token
-from dwcp_protocol.messages.documents.strategies import DocumentSettings
 from dwcp_protocol.messages.records import Protocol, scope_of
 from dwcp_protocol.messages.rights import NO_RIGHTS
 from dwcp_sim.clients.admin import NEVER_MS
@@ -333,41 +332,3 @@ async def test_a_protocol_switch_during_editing_loses_no_edit(
         assert len(notes.document.graph) == 120
         expected = sum(len(f"a{n} ") + len(f"b{n} ") for n in range(60))
         assert len(str(notes.get("body", "text"))) == expected
-
-
-@pytest.mark.thorough
-async def test_an_author_over_its_quota_waits_until_there_is_room(tmp_path: Path) -> None:
-    """Members refuse its edits, both directly and from the log. Other authors can continue."""
-    async with cluster(tmp_path) as here, here.client(0) as ann, here.client(1) as bob:
-        notes = ann.doc("notes")
-        bobs_notes = bob.doc("notes")
-        await ann.set_document_settings(DocumentSettings((), author_bytes=3000))
-        typed(notes, "x" * 2000)
-        await notes.safe()
-        for service in here.documents().values():  # one that lags would accept the next edit
-            await until(
-                lambda service=service: service._keys().strategies.version,
-                what="it knows the quota",
-            )
-            await until(
-                lambda service=service: service.member.quotas.used(ann.public_key),
-                what="it has the edit",
-            )
-
-        typed(notes, "z" * 2000)
-        await until(
-            lambda: "quota" in synchronizer_of(notes).describe_connections(),
-            what="a member refuses it",
-        )
-        with pytest.raises(errors.NotEnoughReplies, match="quota"):
-            await notes.safe(timeout_ms=1500)
-        assert notes.status == "local"
-
-        await shows(bobs_notes, "x")
-        typed(bobs_notes, "bob")
-        await bobs_notes.safe()
-        assert "z" not in str(bobs_notes.view())
-
-        await ann.set_document_settings(DocumentSettings((), author_bytes=5000))
-        await notes.safe()
-        await shows(bobs_notes, "z")

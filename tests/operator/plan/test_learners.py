@@ -25,6 +25,12 @@ def test_new_names_follow_the_highest_number_except_at_a_site() -> None:
     assert wanted_change(*scene.wanting(site=SITE)).joining == ("demo-4", "demo-paris-0")
 
 
+def test_a_new_member_gets_a_public_port_of_its_own() -> None:
+    """With 20 ports, demo-20 would have that of demo-0."""
+    scene = GROWING.wanting(count=7).seeing(retained=("demo-18",))
+    assert wanted_change(*scene).joining == ("demo-4", "demo-19", "demo-25")
+
+
 def test_an_abandoned_volume_stays_until_a_later_member_has_joined() -> None:
     scene = healthy().seeing(retained=("demo-3", "demo-9", "demo-11"))
     assert never_joined(scene.observed) == []

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from dwcp_operator.resource.applicability import Environment, ignored_fields
 from dwcp_operator.resource.manifest import ManifestError, load_manifest
 from dwcp_operator.resource.rules import forbidden_changes
 from dwcp_protocol.messages.documents.strategies import Ranked, StrategyRule
@@ -52,11 +53,10 @@ def test_edits_are_kept_for_ever_unless_days_are_named() -> None:
         assert settings.settings().retention_s == seconds
 
 
-def test_edits_of_a_client_are_limited_only_if_the_resource_says_so() -> None:
-    for text, size in (("{}", 0), ("{clientEditsMib: 64}", 64 * 2**20)):
-        settings = load_manifest(MANIFEST % text).spec.documents
-        assert settings is not None
-        assert settings.settings().author_bytes == size
+def test_the_limit_for_a_clients_edits_is_accepted_with_a_warning() -> None:
+    cluster = load_manifest(MANIFEST % "{clientEditsMib: 64}")
+    (warning,) = ignored_fields(cluster, Environment.LOCAL)
+    assert warning.startswith("spec.documents.clientEditsMib is ignored")
 
 
 @pytest.mark.parametrize(

@@ -75,13 +75,17 @@ SPEC_PROBLEMS = {
     "clients: [{read: [a]}]": "spec.clients[0].name is missing: write it",
     "clients: [{name: App}]": "spec.clients[0].name=App is not a DNS label: "
     "use lower-case letters, digits and hyphens, such as default",
+    "public: {address: example.com}": "spec.public.address is not a host and the first of 20 "
+    "ports, such as paris.example:7000",
+    "clients: [{name: a, write: ['documents/a{device}']}]": "spec.clients[0].write[0] must name "
+    "one document for each device, such as documents/reported/{device}",
     "replica: 4": "spec.replica is not a field: did you mean replicas?",
     "zzz: 4": "spec.zzz is not a field: the fields here are trust, replicas, mode, modes, "
     "storage, quota, compaction, "
     "appendOnly, image, machine, resources, placement, podTemplate, "
     "jobPodTemplate, service, upgrade, monitoring, tracing, "
     "replaceAfter, hibernate, "
-    "requestTimeout, clients, documents, tls, gateway, "
+    "requestTimeout, clients, documents, tls, public, gateway, "
     "logRetention, bootstrap, site, policy",
     "access: [{client: default}]": "spec.access is not a field: "
     "write each client's rights beside its name in spec.clients",

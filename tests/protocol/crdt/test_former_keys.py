@@ -67,11 +67,13 @@ def test_later_records_do_not_change_when_a_key_retires() -> None:
     records = rotations()
     for epoch in range(len(records)):
         for known in (records[: epoch + 1], records):
-            is_retired = EpochAuthors(known).is_retired("notes", KEYS[0].public_key, epoch)
+            age_ms_max = EpochAuthors(known).session_age_ms_max("notes", KEYS[0].public_key, epoch)
+            is_retired = age_ms_max is None
             assert is_retired == (epoch >= 2)
 
 
 def test_all_keys_of_a_revoked_client_retire() -> None:
     records = rotations()
     authors = EpochAuthors([*records, without_client(records[-1], "app")])
-    assert all(authors.is_retired("notes", key.public_key, len(records)) for key in KEYS)
+    for key in KEYS:
+        assert authors.session_age_ms_max("notes", key.public_key, len(records)) is None

@@ -11,6 +11,7 @@ import pytest
 from dwcp_protocol.cluster.gossip import decode_frame
 from dwcp_protocol.crdt import DocumentStore, Operation, document_of
 from dwcp_protocol.crdt.image import bytes_by_payer
+from dwcp_protocol.messages.documents.devices import DocumentInfo
 from dwcp_protocol.messages.documents.frontiers import Frontier
 from dwcp_protocol.messages.documents.operations import SyncMessage
 from dwcp_protocol.messages.records import EpochRecord
@@ -61,7 +62,7 @@ def member(members: list[MemberDocuments]) -> MemberDocuments:
 def send(member: MemberDocuments, link: int, operations: Sequence[Operation]) -> int:
     """Returns how many of the operations the member has afterwards."""
     name = document_of(operations[0]) or ""
-    member.follow(name, Frontier((), b"", 0, 1), 1)
+    member.follow(name, DocumentInfo(Frontier((), b"", 0, 1)), 1)
     member.take(link, SyncMessage(name, None, tuple(operations), 1), 0)
     return sum(map(member.store.find(name).has, operations))
 
@@ -260,5 +261,5 @@ def test_the_charges_for_an_image_add_up_to_about_its_size(seed: int) -> None:
 def test_deleting_a_document_frees_the_share_of_every_site(member: MemberDocuments) -> None:
     for site in ("ohio", "perth"):
         assert send(member, CLIENTS, fresh(site))
-    member.follow("all/notes", None, 1)
+    member.follow("all/notes", DocumentInfo(), 1)
     assert shares(member, "ohio") == shares(member, "perth") == 0

@@ -14,6 +14,7 @@ from dwcp_protocol.messages import operations as op
 from dwcp_protocol.messages.accounts import AccountsSetRequest
 from dwcp_protocol.messages.audit import ARCHIVE_ID_BYTES, ArchiveForgetRequest, TrailChange
 from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.documents.devices import DeviceEnrollRequest, DeviceRevokeRequest
 from dwcp_protocol.messages.documents.names import DocumentCreateRequest, DocumentDeleteRequest
 from dwcp_protocol.messages.documents.strategies import DocumentSettings, StrategiesSetRequest
 from dwcp_protocol.messages.reports import HandOverRequest, LeaseVote
@@ -57,6 +58,8 @@ def other_operations(number: int) -> list[Any]:
         AccountsSetRequest(number, enabled=True, data=SECRET),
         DocumentCreateRequest(str(number)),
         DocumentDeleteRequest(str(number)),
+        DeviceEnrollRequest(((str(number), bytes(32)),)),
+        DeviceRevokeRequest(str(number)),
         StrategiesSetRequest(DocumentSettings()),
         ArchiveForgetRequest(bytes(ARCHIVE_ID_BYTES)),
         HandOverRequest(bytes([number]) * 32),
@@ -80,6 +83,8 @@ def requested_rows(operation: Any) -> Iterator[TrailChange]:
             yield replace(row, lease=operation.id)
         case DocumentCreateRequest() | DocumentDeleteRequest():
             yield replace(row, key=b"documents/" + operation.document.encode())
+        case DeviceRevokeRequest():
+            yield replace(row, key=b"devices/" + operation.name.encode())
         case _:
             yield row
 
@@ -137,6 +142,8 @@ class Model:
                 if (row.key in self._documents) == (row.operation == "document_create"):
                     return no_change
                 self._documents ^= {row.key}
+            case "device_revoke":  # none of RIGHTS allows enrolling
+                return no_change
         return [row]
 
     def _delete(self, keys: list[bytes], row: TrailChange) -> list[TrailChange]:

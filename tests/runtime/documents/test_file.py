@@ -17,6 +17,7 @@ import psutil
 import pytest
 
 from dwcp_protocol.crdt.document import Dump
+from dwcp_protocol.messages.documents.operations import Operation
 from dwcp_runtime.documents.errors import DocumentFileBusy, DocumentFileError, DocumentFileFull
 from dwcp_runtime.documents.file import DocumentFile
 from support.client.documents import write
@@ -30,15 +31,15 @@ def test_closing_waits_for_a_write_on_another_thread(tmp_path: Path) -> None:
     notes = document("notes")
     closing = threading.Thread(target=file.close)
 
-    def waiting() -> Iterator[bytes]:  # runs inside the transaction
+    def operations() -> Iterator[tuple[str, Operation]]:  # runs inside the transaction
         closing.start()
         closing.join(0.1)
-        yield b"an operation"
+        yield "notes", write(notes, "hello")
 
-    file.append([("notes", write(notes, "hello"))], waiting())
+    file.append(operations())
     closing.join(10)
     file = DocumentFile(tmp_path / "documents.db")
-    assert file.load(rules()).waiting == {b"an operation"}
+    assert file.load(rules()).store.find("notes").view() == notes.view()
     file.close()
 
 
@@ -52,7 +53,7 @@ def test_appended_operations_are_loaded_after_reopening(tmp_path: Path) -> None:
     list_ = document("list")
     file = DocumentFile(tmp_path / "documents.db")
     first = write(notes, "hello ")
-    file.append([("notes", first), ("list", write(list_, "milk"))], waiting=[first.hash()])
+    file.append([("notes", first), ("list", write(list_, "milk"))])
     file.append([("notes", write(notes, "more "))])
     file.close()
     file = DocumentFile(tmp_path / "documents.db")
@@ -61,10 +62,7 @@ def test_appended_operations_are_loaded_after_reopening(tmp_path: Path) -> None:
         "notes": notes.view(),
         "list": list_.view(),
     }
-    assert loaded.waiting == {first.hash()}
     assert not loaded.damaged
-    file.safe([first.hash()])
-    assert not file.load(rules()).waiting
     file.close()
 
 
@@ -74,7 +72,7 @@ def test_a_document_with_an_image_is_loaded_after_reopening(tmp_path: Path) -> N
     file.append([("notes", write(notes, f"{number} ")) for number in range(20)])
     notes.collect(notes.heads)
     notes.incarnation = 7
-    file.replace(notes.to_dump())
+    file.replace_all([notes.to_dump()])
     file.append([("notes", write(notes, "after "))])
     file.close()
     file = DocumentFile(tmp_path / "documents.db")
@@ -210,7 +208,7 @@ def test_a_compaction_gives_space_back_to_the_file_system(tmp_path: Path) -> Non
     assert sum(path.stat().st_size for path in tmp_path.iterdir()) > 3_000_000
     notes.collect(notes.heads)
     notes.collect(())
-    file.replace(notes.to_dump())
+    file.replace_all([notes.to_dump()])
     assert sum(path.stat().st_size for path in tmp_path.iterdir()) < 250_000
     file.close()
 
@@ -229,16 +227,6 @@ def test_documents_are_foreign_until_they_are_replaced(tmp_path: Path) -> None:
     with contextlib.closing(DocumentFile(tmp_path / "documents.db")) as file:
         assert file.enter(b"old", ["notes", "plan"]) == set()
         assert file.enter(b"restored", ["notes", "plan"]) == {"notes", "plan"}
-        file.replace(Dump("notes", None, (), ()))
+        file.replace_all([Dump("notes", None, (), ())])
         assert file.enter(b"restored", ["notes", "plan", "later"]) == {"plan"}
         assert file.enter(b"old", ["notes", "plan", "later"]) == {"notes", "later"}
-
-
-def test_an_edit_is_synced_to_disk_although_a_confirmation_is_not(tmp_path: Path) -> None:
-    file = DocumentFile(tmp_path / "documents.db")
-    operation = write(document("notes"), "text")
-    file.safe([operation.hash()])
-    assert database_of(file).execute("PRAGMA synchronous").fetchone() == (1,)  # NORMAL
-    file.append([("notes", operation)])
-    assert database_of(file).execute("PRAGMA synchronous").fetchone() == (2,)  # FULL
-    file.close()

@@ -11,6 +11,7 @@ from dwcp_protocol.crdt import Document, Rules
 from dwcp_protocol.crdt.coverage import dot_of
 from dwcp_protocol.messages.decoders import decoder_of
 from dwcp_protocol.messages.documents.operations import (
+    STAMP_MAX,
     Operation,
     SyncMessage,
     decode_operation_header,
@@ -40,8 +41,11 @@ class Members:
             return None
         return author not in self.barred.get(epoch, set())
 
-    def is_retired(self, document: str, author: bytes, epoch: int) -> bool:
-        return not self.may_write(document, author, epoch)
+    def session_age_ms_max(self, document: str, author: bytes, epoch: int) -> int | None:
+        return STAMP_MAX if self.may_write(document, author, epoch) else None
+
+    def device_of(self, document: str, author: bytes) -> None:
+        return None
 
     def name_of(self, author: bytes) -> str:
         return author.hex()

@@ -8,6 +8,7 @@ from itertools import count
 from msgspec.structs import replace
 
 from dwcp_protocol.crdt import Document, Operation, Rules
+from dwcp_protocol.messages.documents.operations import STAMP_MAX
 from dwcp_protocol.messages.records import EpochRecord, Settings
 from dwcp_protocol.messages.rights import ALL_RIGHTS, ClientRights
 from dwcp_protocol.messages.signing import ZERO_HASH
@@ -71,8 +72,11 @@ class _Anybody:
     def may_write(self, _document: str, _author: bytes, _epoch: int) -> bool:
         return True
 
-    def is_retired(self, _document: str, _author: bytes, _epoch: int) -> bool:
-        return False
+    def session_age_ms_max(self, _document: str, _author: bytes, _epoch: int) -> int:
+        return STAMP_MAX
+
+    def device_of(self, _document: str, _author: bytes) -> None:
+        return None
 
     def name_of(self, author: bytes) -> str:
         return author.hex()

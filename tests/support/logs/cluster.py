@@ -11,8 +11,8 @@ from dwcp_protocol.cluster.log import Batch
 from dwcp_protocol.messages import audit, reports
 from dwcp_protocol.messages import operations as wire
 from dwcp_protocol.messages.accounts import AccountsGetRequest, AccountsSetRequest
-from dwcp_protocol.messages.constants import BEHIND_MS, INHERITED_MS
-from dwcp_protocol.messages.documents import names, strategies
+from dwcp_protocol.messages.constants import BEHIND_MS, DEVICE_KEYS_MAX, INHERITED_MS
+from dwcp_protocol.messages.documents import devices, names, strategies
 from dwcp_protocol.messages.documents.frontiers import (
     Frontier,
     FrontierGetRequest,
@@ -22,7 +22,7 @@ from dwcp_protocol.messages.documents.frontiers import (
 from dwcp_protocol.messages.documents.operations import Operation
 from dwcp_protocol.messages.operations import PutRequest as Put
 from dwcp_protocol.messages.records import ClientIdentity, MachineSetting, ModePolicy
-from dwcp_protocol.messages.rights import ALL_RIGHTS
+from dwcp_protocol.messages.rights import ALL_RIGHTS, ClientRights
 from dwcp_protocol.messages.sites import Prefix
 from support.logs.keys import delete, puts, wide_txn
 from support.logs.recorder import KIB, MIB, SIGNATURE, Recorder
@@ -127,6 +127,35 @@ def documents(log: Recorder) -> None:
 
     log.each(FrontierGetRequest("d0"), *[names.DocumentDeleteRequest("d0")] * 2)
     log.each(*[names.DocumentCreateRequest("d0")] * 2)
+
+
+def fleet(log: Recorder) -> None:
+    """Devices are enrolled up to the limit, seen, replaced and revoked."""
+    rights = ClientRights(write=("documents/a/{device}", "documents/b/{device}"))
+    enroller = ClientIdentity("enroller", key_of("enroller"), rights)
+    log.enter(replace(log.record, clients=(*log.record.clients, enroller)))
+    log.configure(quota_bytes=100 * 24 * KIB)
+    keys = tuple((f"pump-{number}", log.draw.randbytes(32)) for number in range(101))
+    for sender in ("nobody", "enroller", "enroller"):
+        log.send(devices.DeviceEnrollRequest(keys[:64]), client=sender)
+    log.client = "enroller"
+    log.each(devices.DeviceEnrollRequest(keys[64:]), devices.DeviceEnrollRequest(keys[64:100]))
+    log.send(devices.DeviceEnrollRequest((("pump-0", bytes(32)),)))
+    log.report(devices.DevicesSeen(log.stamp_ms, tuple(name for name, _ in keys[:64])), [0, 1])
+
+    for _ in range(DEVICE_KEYS_MAX + 1):
+        log.stamp_ms += 1000
+        new_key = devices.DeviceEnrollRequest((("pump-0", log.draw.randbytes(32)),))
+        log.send(devices.DeviceRevokeRequest("pump-0"), new_key)
+        log.report(devices.DevicesSeen(log.stamp_ms, ("pump-0", "missing")), [2])
+    for sender in ("limited", "admin"):
+        log.each(
+            devices.DeviceListRequest("pump-1", "pump-10", 5),
+            devices.DocumentGetRequest("a/pump-0"),
+            devices.DeviceRevokeRequest("pump-1"),
+            names.DocumentDeleteRequest("a/pump-0"),
+            client=sender,
+        )
 
 
 def _archive(log: Recorder, archive_id: bytes) -> None:

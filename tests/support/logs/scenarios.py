@@ -83,6 +83,7 @@ SCENARIOS: Final[dict[str, Callable[[Recorder], None]]] = {
         cluster.disks,
         cluster.settings,
         cluster.documents,
+        cluster.fleet,
         cluster.trail,
         cluster.archive_parts,
         cluster.many_clients,

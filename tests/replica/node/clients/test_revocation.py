@@ -13,7 +13,7 @@ from dwcp_protocol.messages.envelope import Rejected
 from dwcp_protocol.messages.operations import RangeRequest
 from dwcp_protocol.messages.records import EpochRecord
 from dwcp_protocol.messages.rights import ClientRights
-from dwcp_replica.api.documents import _FrameSource, _PermissionsChangedError
+from dwcp_replica.api.document_access import ClientAccess
 from dwcp_replica.limits import NodeLimits
 from dwcp_runtime.identity import Ed25519Signer
 from support.replica.harness import Http, Place, RawClient, Tasks
@@ -135,14 +135,12 @@ async def test_a_connection_for_documents_ends_if_its_rights_change_or_are_unkno
         raw = await cluster.bootstrap()
         key = cluster.client.public_key
         running = cluster.running["test-0"].running
-        frames = _FrameSource(running.documents, key, running.documents.join(key, lambda: None))
+        access = ClientAccess(running.documents, key, {key})
         running.store.begin_transfer((100, bytes(32)))
         try:
-            with pytest.raises(_PermissionsChangedError):
-                frames()
+            assert access.is_outdated
         finally:
             running.store.storage.set_target(None)
-        frames()
+        assert not access.is_outdated
         await name_clients(cluster, raw, {"other": Ed25519Signer.generate().public_key})
-        with pytest.raises(_PermissionsChangedError):
-            frames()
+        assert access.is_outdated

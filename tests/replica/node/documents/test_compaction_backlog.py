@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from dwcp_protocol.messages.documents.devices import DocumentInfo
 from dwcp_protocol.messages.documents.frontiers import Frontier, FrontierVote, FrontierVoteBatch
 from dwcp_protocol.messages.envelope import Envelope, decode_body
 from dwcp_replica.api.metrics import ReplicaMetrics
@@ -67,7 +68,7 @@ class Voters:
         document.incarnation = incarnation
         operations = edits(document, KEYS.client, max(counts), size=10)
         for member, count in zip(self.members, counts, strict=True):
-            member.follow(name, self.table.agreed(name), incarnation)
+            member.follow(name, DocumentInfo(self.table.agreed(name)), incarnation)
             for operation in operations[:count]:
                 member.store.find(name).receive(operation)
             member.quotas.renew(member.store.find(name))

@@ -56,7 +56,7 @@ def test_the_age_of_edits_restarts_when_a_document_is_renumbered(tmp_path: Path)
     add(file, notes)
     voter_round(ages, file, notes, 1000)
     notes.collect(notes.heads)
-    file.replace(notes.to_dump())
+    file.replace_all([notes.to_dump()])
     assert file.ages() == {}
     assert voter_round(ages, file, notes, 1000 + KEPT_S) == 0
     file.close()

@@ -24,6 +24,7 @@ from dwcp_protocol.crdt.replication import sync
 from dwcp_protocol.crdt.replication.receipts import Voters
 from dwcp_protocol.crdt.replication.sync import SyncState, generate
 from dwcp_protocol.limits import Allowance
+from dwcp_protocol.messages.documents.devices import DocumentInfo
 from dwcp_protocol.messages.documents.frontiers import Frontier
 from dwcp_protocol.messages.documents.gossip import (
     CLAIMS_MAX,
@@ -125,7 +126,7 @@ async def member_at(
         metrics=ReplicaMetrics(),
     )
     await member.load()
-    member.follow("notes", Frontier((), b"", 0, 1), 1)
+    member.follow("notes", DocumentInfo(Frontier((), b"", 0, 1)), 1)
     async with asyncio.TaskGroup() as group:
         tasks = [group.create_task(part()) for part in member.parts()]
         yield member
@@ -309,16 +310,16 @@ async def test_no_receipt_is_signed_for_an_edit_that_an_image_may_drop(tmp_path:
         member.store.find("notes").graph.coverage = Coverage(closed=closed)
         receipts = await submit(member, OPERATIONS)
         assert tuple(receipt.operation for receipt in receipts) == HASHES[1:]
-        member.follow("notes", Frontier((), b"", 2, 1), 1)
+        member.follow("notes", DocumentInfo(Frontier((), b"", 2, 1)), 1)
         assert await submit(member, OPERATIONS) == []
 
 
 async def test_replaying_the_log_does_not_delete_a_later_document(tmp_path: Path) -> None:
     async with member_at(tmp_path) as member:
         await submit(member, OPERATIONS)
-        member.follow_all({}, 0)
+        member.follow_all({}, {}, 0)
         assert member.store.find("notes").view() == NOTES.view()
-        member.follow_all({}, 1)
+        member.follow_all({}, {}, 1)
         assert await submit(member, OPERATIONS) == []
         assert "notes" not in member.store
 

@@ -11,6 +11,7 @@ from dwcp_protocol.messages import audit
 from dwcp_protocol.messages import operations as op
 from dwcp_protocol.messages.accounts import AccountsGetRequest, AccountsSetRequest
 from dwcp_protocol.messages.codes import Code
+from dwcp_protocol.messages.documents import devices
 from dwcp_protocol.messages.documents.frontiers import FrontierGetRequest
 from dwcp_protocol.messages.documents.names import (
     DocumentCreateRequest,
@@ -192,6 +193,7 @@ NEEDS_A_RIGHT = (
     DocumentCreateRequest("new"),
     DocumentDeleteRequest("notes"),
     FrontierGetRequest("notes"),
+    devices.DocumentGetRequest("notes"),
     StrategiesSetRequest(DocumentSettings()),
     op.Command(b"word"),
     HandOverRequest(bytes([1]) * 32),
@@ -206,6 +208,8 @@ NEEDS_AUDIT = (
 )
 OPEN_TO_ALL = (StatusRequest, StrategiesGetRequest, op.OpenSession, op.CloseSession)
 FILTERED = (AccountsGetRequest, DocumentListRequest)
+FOR_DEVICES = (devices.DeviceEnrollRequest, devices.DeviceRevokeRequest, devices.DeviceListRequest)
+"""test_devices.py checks who may use these."""
 
 
 def log_in_which_bob_has_no_rights() -> MemberLog:
@@ -220,7 +224,7 @@ def log_in_which_bob_has_no_rights() -> MemberLog:
 
 
 def test_the_lists_above_have_every_operation_of_clients() -> None:
-    listed = {*map(type, NEEDS_A_RIGHT + NEEDS_AUDIT), *OPEN_TO_ALL, *FILTERED}
+    listed = {*map(type, NEEDS_A_RIGHT + NEEDS_AUDIT), *OPEN_TO_ALL, *FILTERED, *FOR_DEVICES}
     assert listed == set(get_args(op.Operation)) - set(op.MEMBER_KINDS)
 
 

@@ -1,0 +1,158 @@
+"""`dwcp device`, and the commands for a fleet's documents, through a public address."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import socket
+import ssl
+import urllib.error
+import urllib.request
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from dwcp_operator.local import ports
+from dwcp_runtime.identity import Ed25519Signer
+from dwcp_runtime.net.public_address import PORTS
+from support.cli.local import Local, local_cluster, manifest_with
+
+pytestmark = [pytest.mark.timeout(300), pytest.mark.thorough]
+
+HOST = "127.0.0.77"
+"""No other test listens on this address."""
+CLIENTS = [
+    {"name": "default", "read": [""], "write": [""], "admin": True},
+    {"name": "fleet", "read": ["documents/wanted"], "write": ["documents/reported/{device}"]},
+]
+
+
+@dataclass
+class Fleet:
+    cluster: Local
+    admin: Local
+    enroller: Local
+    root: Path
+    address: str
+
+    def enroll(self, *words: str) -> str:
+        return self.enroller.here("device enroll", *words, "--to", str(self.root))
+
+    def refusal(self, *words: str) -> str:
+        return self.enroller.refused("device enroll", *words, "--to", str(self.root))
+
+    def report(self, name: str, *options: str) -> str:
+        device = Local(self.root / name)
+        copies = ("--documents", str(device.root / "copies"))
+        return device.here("doc edit", f"reported/{name}", "--increment", "n=1", *copies, *options)
+
+    def count(self, name: str) -> int:
+        return int(json.loads(self.admin.here("doc get", f"reported/{name}"))["n"])
+
+    def export(self) -> None:
+        self.cluster.here("admin client export", "default", str(self.admin.root))
+        self.cluster.here("admin client export", "fleet", str(self.enroller.root))
+
+
+@pytest.fixture
+def fleet(tmp_path: Path) -> Iterator[Fleet]:
+    (first,) = ports.choose(1)
+    address = f"{HOST}:{first}"
+    with local_cluster(tmp_path / "cluster") as cluster:
+        cluster.start(manifest_with(tmp_path, clients=CLIENTS, public={"address": address}))
+        admin = Local(tmp_path / "admin")
+        fleet = Fleet(cluster, admin, Local(tmp_path / "enroller"), tmp_path / "devices", address)
+        fleet.export()
+        yield fleet
+
+
+def status_of(url: str) -> int:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    try:
+        with urllib.request.urlopen(url, context=context, timeout=30) as answer:
+            return int(answer.status)
+    except urllib.error.HTTPError as error:
+        error.close()
+        return error.code
+
+
+def test_devices_are_enrolled_listed_followed_and_revoked(fleet: Fleet) -> None:
+    for path in ("metrics", "readyz", "dwcp/v1/status", "dwcp/v1/evidence", "dwcp/v1/backup"):
+        assert status_of(f"https://{fleet.address}/{path}") == 404
+    assert status_of(f"https://{fleet.address}/dwcp/v1/epochs") == 200
+    assert fleet.admin.here("put", "key", "value") == "OK\n"
+
+    elsewhere = fleet.root.with_name("elsewhere")
+    assert "cannot enroll" in fleet.admin.refused("device enroll", "a", "--to", str(elsewhere))
+    assert not elsewhere.exists()
+    own_key = Ed25519Signer.generate()
+    assert "enrolled: 2," in fleet.enroll("pump", f"valve={own_key.public_key.hex()}")
+    assert "enrolled: 1, enrolled before: 1" in fleet.enroll("pump", "idle")
+    assert "revoke it first" in fleet.refusal("valve")
+    own_key.save(fleet.root / "valve" / "client.key")
+    for name in ("pump", "valve"):
+        assert fleet.report(name) == "safe\n"
+
+    assert re.search(
+        r"idle +fleet +20\S+ +never\npump +fleet +20\S+ +20", fleet.admin.here("device list")
+    )
+    assert re.search(r"reported/pump +fleet +pump +20", fleet.admin.here("doc list", "reported/"))
+    lines = fleet.admin.here("doc watch", "reported/", "--prefix", "--count", "2").splitlines()
+    shown = {change["last_edit"]["device"]: change["view"] for change in map(json.loads, lines)}
+    assert shown == {"pump": {"n": 1}, "valve": {"n": 1}}
+
+    assert fleet.enroller.here("device revoke", "pump") == "revoked\n"
+    assert "no device" in fleet.enroller.refused("device revoke", "pump")
+    assert "no longer enrolled" in fleet.refusal("idle", "pump")
+    assert fleet.admin.here("doc delete", "reported/", "--prefix") == "deleted 2\n"
+
+
+@pytest.mark.slow
+def test_a_device_sleeps_through_the_replacement_of_all_members(fleet: Fleet) -> None:
+    fleet.enroll("pump")
+    fleet.report("pump")
+    assert fleet.report("pump", "--offline") == "local\n"
+    for name in fleet.cluster.names():
+        fleet.cluster.here("admin replace", name)
+    host, _, first = fleet.address.partition(":")
+    fleet.cluster.wait("the first members have stopped", lambda: not is_open(host, int(first) + 3))
+    assert fleet.report("pump") == "safe\n"
+    assert fleet.count("pump") == 3
+    assert sum(is_open(host, int(first) + slot) for slot in range(PORTS)) == 4
+
+
+def is_open(host: str, port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex((host, port)) == 0
+
+
+@pytest.mark.slow
+def test_devices_and_revocations_survive_a_restore(fleet: Fleet, tmp_path: Path) -> None:
+    fleet.enroll("pump", "stolen")
+    fleet.report("pump")
+    fleet.report("stolen")
+    fleet.enroller.here("device revoke", "stolen")
+    backup = str(tmp_path / "fleet.dwcpbackup")
+    fleet.cluster.here("backup create", "--to", backup)
+    fleet.report("pump", "--offline")
+    fleet.cluster.here("down")
+
+    with local_cluster(tmp_path / "restored") as restored:
+        manifest = str(tmp_path / "cluster.yaml")
+        printed = fleet.cluster.here(
+            "backup restore", backup, "--to", str(restored.root), "-f", manifest, "--gateway", "off"
+        )
+        assert "devices that you have revoked since the backup" in printed
+        fleet.cluster = restored
+        for client in (fleet.admin, fleet.enroller):
+            shutil.rmtree(client.root)
+        fleet.export()
+        assert "enrolled: 0, enrolled before: 1" in fleet.enroll("pump")
+        assert "no longer enrolled" in fleet.refusal("stolen")
+        assert fleet.report("pump") == "safe\n"
+        assert (fleet.count("pump"), fleet.count("stolen")) == (3, 1)
