@@ -1,9 +1,8 @@
 """A fleet of devices reports its state across regions, while a tenth of it is offline. Needs root.
 
-    PYTHONPATH=tests:benchmarks unshare --net python benchmarks/fleet.py --clients 200 --write
+    PYTHONPATH=tests:benchmarks unshare --net python benchmarks/fleet.py --write
 
-Each device has its own document. Without --clients, it also has its own `Client` and folder.
-The clients share ten exported keys.
+Each device has its own key, document, folder and connections. All use the public address.
 
 Every ten minutes, a device restarts and may sync with no member. It goes on reporting
 for a minute, and restarts again. Every packet is delayed, so no device has a member nearby.
@@ -17,7 +16,6 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import json
 import math
 import os
 import secrets
@@ -31,6 +29,7 @@ from collections import Counter, defaultdict
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
+from functools import partial
 from itertools import groupby
 from multiprocessing import get_context
 from pathlib import Path
@@ -45,23 +44,27 @@ from dwcp.documents.doc import Doc
 from dwcp_runtime import system
 from dwcp_runtime.server import garbage_collection
 from dwcp_sim.page import rewritten
-from support.cli.local import Local, local_cluster
+from support.cli.local import Local, local_cluster, manifest_with
 from support.sandbox.host.delay import delayed_loopback
 
-KEYS = 10
 PROCESSES = 4
 """While a device waits for its disk, all devices in its process wait too."""
 REPORT_BYTES = 2000
-PERIOD_S = 10
-CYCLE_REPORTS = 60
+PERIOD_S = 30
+CYCLE_REPORTS = 20
 OFFLINE_REPORTS = CYCLE_REPORTS // 10
-STARTS_PER_S = 2.5
+STARTS_PER_S = 10
 START_S = 5
 """A client starts up to this long before its first report."""
 SAMPLED_EVERY = 23
 VISIBLE_S_MAX = 5.0
 TIMEOUT_MS = 120_000
 MIB = 2**20
+SHOWN_EVERY = 5
+MEMORY = "process_resident_memory_bytes"
+CPU = "process_cpu_seconds_total"
+GROWTH_MAX = 0.02
+PUBLIC_ADDRESS = "127.0.0.1:7000"
 PAGE = ROOT / "benchmarks" / "reports" / "fleet.md"
 OUTPUT: list[str] = []
 
@@ -77,25 +80,24 @@ class Plan:
 
     root: Path
     devices: int
-    clients: int
     began_s: float
     full_s: float
     end_s: float
 
-    def period_starts(self, client: int) -> list[float]:
+    def report_times(self, device: int) -> list[float]:
         first_s = (
             self.began_s
-            + client / self.clients * (self.full_s - self.began_s)
+            + device / self.devices * (self.full_s - self.began_s)
             + secrets.randbelow(100) / 1000
         )
         count = math.ceil((self.end_s - first_s) / PERIOD_S)
         return [first_s + number * PERIOD_S for number in range(count)]
 
-    def is_offline(self, client: int, time_s: float) -> bool:
+    def is_offline(self, device: int, time_s: float) -> bool:
         if time_s < self.full_s + PERIOD_S:
             return False
         period = int((time_s - self.full_s) / PERIOD_S)
-        return (period + client) % CYCLE_REPORTS < OFFLINE_REPORTS
+        return (period + device) % CYCLE_REPORTS < OFFLINE_REPORTS
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,50 +111,39 @@ class Report:
 
 
 def document_name(device: int) -> str:
-    return f"fleet/{device}"
+    return f"reported/{device}"
 
 
-async def run_client(plan: Plan, number: int) -> list[Report]:
-    """Run the devices of one client. They report at different moments, but restart together."""
-    devices = range(number, plan.devices, plan.clients)
-    directory = plan.root / f"key-{number % KEYS}"
-    folder = plan.root / f"folder-{number}"
-    reports: list[Report] = []
-    periods = list(enumerate(plan.period_starts(number), 1))
-    for is_offline, run in groupby(periods, lambda period: plan.is_offline(number, period[1])):
-        planned = [
-            Report(device, count, start_s + PERIOD_S * turn / len(devices), not is_offline)
-            for count, start_s in run
-            for turn, device in enumerate(devices)
-        ]
+async def run_device(plan: Plan, device: int) -> list[Report]:
+    directory = plan.root / "devices" / str(device)
+    start = partial(Client.from_directory, directory, documents_dir=directory / "copies")
+    reports = [
+        Report(device, number, due_s, not plan.is_offline(device, due_s))
+        for number, due_s in enumerate(plan.report_times(device), 1)
+    ]
+    for is_connected, run in groupby(reports, lambda report: report.is_connected):
+        planned = list(run)
         await asyncio.sleep(planned[0].due_s - START_S - time.time())
-        via = () if is_offline else None
-        async with Client.from_directory(directory, documents_dir=folder, via=via) as client:
-            docs = {device: client.doc(document_name(device)) for device in devices}
+        async with start(via=None if is_connected else ()) as client:
+            doc = client.doc(document_name(device))
             for report in planned:
                 await asyncio.sleep(report.due_s - time.time())
-                with docs[report.device].edit() as edit:
+                with doc.edit() as edit:
                     edit.set("reported", secrets.token_urlsafe(REPORT_BYTES * 3 // 4))
                     edit.increment("reports")
-            if not is_offline:
-                await until_safe(client, devices)
-        reports += planned
-    await asyncio.sleep(plan.end_s + 2 * PERIOD_S - time.time())
+            if is_connected:
+                await doc.safe(TIMEOUT_MS)
+    await asyncio.sleep(plan.end_s + PERIOD_S - time.time())
     if not reports[-1].is_connected:
-        async with Client.from_directory(directory, documents_dir=folder) as client:
-            await until_safe(client, devices)
+        async with start() as client:
+            await client.doc(document_name(device)).safe(TIMEOUT_MS)
     return reports
 
 
-async def until_safe(client: Client, devices: range) -> None:
-    for device in devices:
-        await client.doc(document_name(device)).safe(TIMEOUT_MS)
-
-
-def run_clients(plan: Plan, numbers: range) -> list[Report]:
+def run_devices(plan: Plan, devices: range) -> list[Report]:
     async def run_all() -> list[Report]:
-        by_client = await asyncio.gather(*(run_client(plan, number) for number in numbers))
-        return [report for reports in by_client for report in reports]
+        by_device = await asyncio.gather(*(run_device(plan, device) for device in devices))
+        return [report for reports in by_device for report in reports]
 
     system.raise_file_limit(65_536)
     garbage_collection.collect_rarely()
@@ -167,6 +158,9 @@ class Observer:
         self.seen_s: dict[tuple[int, int], list[float]] = defaultdict(list)
         """When each reader first showed a report, by (device, number)."""
         self.put_s: list[float] = []
+        self.idle = Counter[str]()
+        self.minutes: list[Counter[str]] = []
+        """The members' metrics before the devices start, and after each minute."""
         self._local = local
         self._plan = plan
 
@@ -196,20 +190,36 @@ class Observer:
                 await asyncio.sleep(1)
 
     async def _print_usage(self) -> None:
+        self.idle = await asyncio.to_thread(self.highest_metrics)
         say("| minute | share | MiB of a member | edits | compactions | machine's CPU |")
         say("|---|---|---|---|---|---|")
         await asyncio.sleep(self._plan.full_s + 1 - time.time())
         psutil.cpu_percent()
-        while True:
-            await asyncio.sleep(60 - (time.time() - self._plan.full_s) % 60)
+        while time.time() < self._plan.end_s:
+            await asyncio.sleep(60 - (time.time() - self._plan.full_s + 1) % 60)
             metrics = await asyncio.to_thread(self.highest_metrics)
+            self.minutes.append(metrics)
+            if len(self.minutes) % SHOWN_EVERY:
+                continue
             share = metrics["dwcp_documents_size_bytes"] / metrics["dwcp_documents_share_bytes"]
             say(
-                f"| {(time.time() - self._plan.full_s) / 60:.0f} | {share:.0%} "
-                f"| {metrics['process_resident_memory_bytes'] / MIB:.0f} "
+                f"| {len(self.minutes)} | {share:.0%} | {metrics[MEMORY] / MIB:.0f} "
                 f"| {metrics['dwcp_document_operations_total']:,} "
                 f"| {metrics['dwcp_document_collected_total']:,} | {psutil.cpu_percent():.0f}% |",
             )
+
+    def print_costs(self) -> float:
+        """Print what a device costs one member. Returns the memory's growth in the second half."""
+        half = len(self.minutes) // 2
+        middle = self.minutes[half - 1]
+        last = self.minutes[-1]
+        growth = last[MEMORY] / middle[MEMORY] - 1
+        devices = self._plan.devices
+        device_kib = (last[MEMORY] - self.idle[MEMORY]) / 1024 / devices
+        cores = (last[CPU] - middle[CPU]) / (60 * (len(self.minutes) - half))
+        say(f"- A member's memory has grown by {growth:.1%} in the second half")
+        say(f"- A member uses {cores:.2f} cores, and {device_kib:.0f} KiB for each device")
+        return growth
 
     def highest_metrics(self) -> Counter[str]:
         """The highest value that any member has for each metric, summed over its labels."""
@@ -268,8 +278,8 @@ async def measure(local: Local, plan: Plan, observer: Observer) -> bool:
     with ProcessPoolExecutor(PROCESSES, get_context("spawn")) as pool:
         async with asyncio.TaskGroup() as group:
             observing = group.create_task(observer.run())
-            shares = [range(first, plan.clients, PROCESSES) for first in range(PROCESSES)]
-            running = [loop.run_in_executor(pool, run_clients, plan, share) for share in shares]
+            shares = [range(first, plan.devices, PROCESSES) for first in range(PROCESSES)]
+            running = [loop.run_in_executor(pool, run_devices, plan, share) for share in shares]
             reports = [report for part in await asyncio.gather(*running) for report in part]
             observing.cancel()
     visible_s = [
@@ -284,51 +294,44 @@ async def measure(local: Local, plan: Plan, observer: Observer) -> bool:
     say(f"- Puts of another client: {describe(observer.put_s)}")
     wrong = await count_wrong(local, reports)
     say(f"- Counters that differ from their device's number of reports: {wrong}")
-    return not refused and not wrong and percentile(visible_s, 99) <= VISIBLE_S_MAX
+    is_level = observer.print_costs() < GROWTH_MAX
+    return is_level and not refused and not wrong and percentile(visible_s, 99) <= VISIBLE_S_MAX
 
 
-def start_cluster(local: Local, root: Path) -> None:
-    names = [f"key-{number}" for number in range(KEYS)]
-    prefixes = ["documents/fleet/"]
-    clients = [{"name": name, "read": prefixes, "write": prefixes} for name in names]
-    admin = {"name": "default", "read": [""], "write": [""], "admin": True}
-    manifest = {
-        "apiVersion": "dwcp.dev/v1alpha1",
-        "kind": "DWCPCluster",
-        "metadata": {"name": "fleet"},
-        "spec": {"replicas": 4, "mode": "Internet", "clients": [admin, *clients]},
-    }
-    (root / "cluster.yaml").write_text(json.dumps(manifest))
-    local.ok("up", "-f", str(root / "cluster.yaml"), "--detach", "--gateway", "off")
-    for name in names:
-        local.here("admin client export", name, str(root / name))
+def start_cluster(local: Local, root: Path, devices: int) -> None:
+    clients = [
+        {"name": "default", "read": [""], "write": [""], "admin": True},
+        {"name": "devices", "write": ["documents/reported/{device}"]},
+    ]
+    public = {"address": PUBLIC_ADDRESS}
+    manifest = manifest_with(root, mode="Internet", clients=clients, public=public)
+    local.ok("up", "-f", str(manifest), "--detach", "--gateway", "off")
+    enroller = Local(root / "enroller")
+    local.here("admin client export", "devices", str(enroller.root))
+    enroller.here("device enroll", *map(str, range(devices)), "--to", str(root / "devices"))
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--devices", type=int, default=1000)
-    parser.add_argument("--clients", type=int, help="let the devices share this many clients")
-    parser.add_argument("--minutes", type=float, default=20)
+    parser.add_argument("--minutes", type=float, default=60)
     parser.add_argument("--round-trip-ms", type=float, default=120)
     parser.add_argument("--write", action="store_true", help="put the figures into the page")
     options = parser.parse_args()
-    clients = options.clients or options.devices
     if psutil.net_if_stats()["lo"].isup:
         parser.error("this delays all packets: run it with `unshare --net`")
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     # All our processes inherit this policy. Otherwise each packet would interrupt one of them.
     os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     say(
-        f"{options.devices:,} devices on {clients:,} clients, {options.round_trip_ms:g} ms round "
+        f"{options.devices:,} devices, {options.round_trip_ms:g} ms round "
         f"trips. Commit {commit()}, {psutil.cpu_count()} cores, Python {python_build()}.\n"
     )
     with tempfile.TemporaryDirectory() as folder, local_cluster(Path(folder, "cluster")) as local:
-        start_cluster(local, Path(folder))
+        start_cluster(local, Path(folder), options.devices)
         began_s = time.time() + 2 * START_S
-        full_s = began_s + clients / STARTS_PER_S
-        plan = Plan(
-            Path(folder), options.devices, clients, began_s, full_s, full_s + options.minutes * 60
-        )
+        full_s = began_s + options.devices / STARTS_PER_S
+        plan = Plan(Path(folder), options.devices, began_s, full_s, full_s + options.minutes * 60)
         observer = Observer(local, plan)
         with delayed_loopback(options.round_trip_ms / 2000):
             has_passed = uvloop.run(measure(local, plan, observer))
