@@ -5,11 +5,15 @@ metadata:
   name: fleet
 spec:
   replicas: 4
+  public:
+    address: fleet.example:30000  # a host that the devices can reach, and the first of 20 ports
+    service:
+      type: NodePort  # the default is LoadBalancer
   clients:
     - name: default
       read: [""]
       write: [""]
       admin: true
-    - name: devices  # all devices share this client's key
-      read: [documents/wanted, documents/reported/]
-      write: [documents/reported/]
+    - name: devices  # enrolls the devices, which get these rights
+      read: [documents/wanted]
+      write: ["documents/reported/{device}"]

@@ -1,11 +1,13 @@
 """A device that follows the document `wanted`, and reports its state in `reported/NAME`.
 
-Usage: python fleet_device.py NAME [--once]. See docs/tutorial/fleet.md.
+Usage: python fleet_device.py DIRECTORY [--once]. `dwcp device enroll` writes that directory.
+See docs/tutorial/fleet.md.
 """
 
 import argparse
 import asyncio
 from contextlib import suppress
+from pathlib import Path
 
 import dwcp
 
@@ -31,9 +33,10 @@ def report(wanted: dwcp.Doc, reported: dwcp.Doc) -> None:
         edit.increment("reports")
 
 
-async def main(name: str, *, once: bool) -> None:
+async def main(directory: Path, *, once: bool) -> None:
     """Report at intervals, with or without a network."""
-    async with dwcp.Client.from_directory("device-key", documents_dir=f"devices/{name}") as client:
+    async with dwcp.Client.from_directory(directory, documents_dir=directory / "copies") as client:
+        name = client.device
         wanted = client.doc("wanted")
         reported = client.doc(f"reported/{name}")
         if not await sync(wanted, reported):
@@ -41,14 +44,13 @@ async def main(name: str, *, once: bool) -> None:
         while True:
             try:
                 report(wanted, reported)
-            except dwcp.NotExecuted as error:  # for example, no right to write, or a full disk
+            except dwcp.NotExecuted as error:  # for example, a full disk
                 print(f"{name} cannot report: {error}")
-                return
             # After a timeout, the client keeps sending the edit. Repeating it would count it twice.
             with suppress(dwcp.NotEnoughReplies):
                 await reported.safe(TIMEOUT_MS)
             state = reported.view()
-            summary = f"{name} runs {state['firmware']}, report {state['reports']}"
+            summary = f"{name} runs {state.get('firmware')}, report {state.get('reports')}"
             print(f"{summary} is {reported.status}", flush=True)
             if once:
                 return
@@ -56,8 +58,12 @@ async def main(name: str, *, once: bool) -> None:
 
 
 parser = argparse.ArgumentParser(description=__doc__)
-parser.add_argument("name")
+parser.add_argument("directory", type=Path)
 parser.add_argument("--once", action="store_true", help="exit after one report")
 arguments = parser.parse_args()
-with suppress(KeyboardInterrupt):
-    asyncio.run(main(arguments.name, once=arguments.once))
+try:
+    asyncio.run(main(arguments.directory, once=arguments.once))
+except dwcp.DWCPError as error:  # for example, the device was revoked
+    raise SystemExit(f"stopped: {error}") from None
+except KeyboardInterrupt:
+    pass

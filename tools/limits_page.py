@@ -306,12 +306,22 @@ ROWS: Final = (
         "too-large",
     ),
     Row(
+        "devices",
+        f"as many as documents. {_NODE.device_connections_max:,} can be connected at once. Sites "
+        "get equal parts",
+        "large fleets",
+        "Enrolling is refused, or a timeout says `too many connections`",
+        "Revoke unused devices, raise the quota, or divide the fleet among clusters",
+        "connections",
+        "too-many-connections",
+    ),
+    Row(
         "connections to a member",
         f"{_NODE.connections_max:,}, and as many for documents. "
         f"1/{connection_limit.RESERVED_PART} is reserved for clients with fewer than "
         f"{connection_limit.FEW_CONNECTIONS}. A site gets at most "
         f"{connection_limit.SITE_CONNECTIONS_MAX}",
-        "large fleets, and programs that never close their clients",
+        "programs that never close their clients",
         "A timeout says `too many connections`. The client connects once there is room",
         "Close clients, or use a gateway",
         "connections",
@@ -452,7 +462,7 @@ ROWS: Final = (
     Row(
         "unconfirmed edits",
         f"{receipts.OUTBOX_MAX:,} for each document",
-        "programs that are offline for long",
+        "offline programs whose edits cannot be combined, such as typing",
         "Further edits raise an error",
         "Connect to the members",
         Shown.ONE_PROGRAM,
@@ -505,10 +515,10 @@ ROWS: Final = (
     ),
     Row(
         "runs of programs that edit one document with one key",
-        f"{AUTHOR_SESSIONS_MAX:,} while an edit is not safe yet",
-        "a program that is offline for long",
+        f"{AUTHOR_SESSIONS_MAX:,}, or those of a week, while a sent edit is not safe yet",
+        "a program that loses its network for long, just as it sends an edit",
         "`safe` says that the edit [may be lost](../design/documents.md#known-limitations)",
-        "Give each device a document of its own",
+        "Enroll each program as a device",
         Shown.ONE_PROGRAM,
     ),
     Row(
