@@ -8,8 +8,9 @@ corrupting the backup:
   that they are final.
 - Result marks are not signed, so the caller keeps a mark only if f+1 members have sent it.
 - A document's new image is accepted only if f+1 witnesses list it.
-- Each edit of a document must be signed by a current client. We cannot check here whether the edit
-  can be applied. A restore skips invalid edits (see `BackupWitnesses.is_unmerged`).
+- Each edit of a document must be signed by a current client, or by an author whose edits of that
+  document f+1 members have sent, such as a device. We cannot check here whether the edit can be
+  applied. A restore skips invalid edits (see `BackupWitnesses.is_unmerged`).
 
 When in doubt, the functions raise BackupError, and attempt.py falls back to a trial restore. So a
 liar can make a backup slower, but cannot prevent or corrupt it.
@@ -186,6 +187,8 @@ class NewDocuments:
         versions = tuple(answer.versions.get(name) for answer in self._answers)
         images: set[bytes] = set()
         operations: dict[Operation, None] = {}  # a set with a repeatable order
+        liars_max = liars(len(self._record.members), self._record.trust)
+        vouched = {author for author, count in self._senders(name).items() if count > liars_max}
         for source in self._sources:
             if (held := source.versions.get(name)) is None:
                 continue
@@ -194,7 +197,7 @@ class NewDocuments:
                 images.add(holding.image)
             for operation in holding.operations:
                 if operation not in operations:
-                    self._check_author(operation, held.incarnation)
+                    self._check_author(operation, held.incarnation, vouched)
                     operations[operation] = None
         image = next(iter(images), None)
         if image is not None:
@@ -208,14 +211,22 @@ class NewDocuments:
                 if held is not None and held.image == digest
             )
             holders = max(claims.values(), default=0)
-            if len(images) > 1 or holders <= liars(len(self._record.members), self._record.trust):
+            if len(images) > 1 or holders <= liars_max:
                 raise BackupError(f"the members have different images of {name!r}")
         # Sort the edits, because a liar could send them out of order. A restore can buffer only a
         # limited number of out-of-order edits, and would drop the rest.
         return Holding(name, versions, image, sorted(operations, key=_lamport_of))
 
-    def _check_author(self, operation: Operation, incarnation: int) -> None:
+    def _senders(self, name: str) -> Counter[bytes]:
+        """For each author, how many members have sent its edits of this document."""
+        senders = Counter[bytes]()
+        for source in self._sources:
+            if (holding := source.holdings.get(name)) is not None:
+                senders.update({operation.author for operation in holding.operations})
+        return senders
+
+    def _check_author(self, operation: Operation, incarnation: int, vouched: set[bytes]) -> None:
         signed = operation_signing_bytes(self._genesis_hash, operation.body, incarnation)
-        is_client = operation.author in self._authors
-        if not (is_client and SHARED_VERIFIER.verify(operation.author, signed, operation.sig)):
-            raise BackupError("an edit is not signed by a current client")
+        is_known = operation.author in self._authors or operation.author in vouched
+        if not (is_known and SHARED_VERIFIER.verify(operation.author, signed, operation.sig)):
+            raise BackupError("an edit is not signed by a current client or a device")

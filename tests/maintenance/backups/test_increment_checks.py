@@ -25,7 +25,9 @@ from dwcp_protocol.messages.documents.operations import operation_signing_bytes
 from dwcp_protocol.messages.operations import PutRequest
 from dwcp_replica.store.backup.documents import Holding, document_parts, witness_of
 from support.backups.ledger import Ledger, save
+from support.client.documents import write
 from support.client.members import Members, signer
+from support.crdt.people import document
 
 KEYS = Members()
 GENESIS = KEYS.genesis
@@ -173,3 +175,15 @@ def test_a_valid_signature_is_not_enough_for_an_edit(
     edit = Operation(key.public_key, b"garbage", signature)
     with pytest.raises(BackupError, match=problem):
         collected(downloads(tmp_path, notes(edits=[edit]), [], [])).parts()
+
+
+def test_two_members_vouch_for_a_devices_key(tmp_path: Path) -> None:
+    key = signer("device")
+    body = write(document("notes"), "text").body
+    edit = Operation(
+        key.public_key, body, key.sign(operation_signing_bytes(GENESIS.hash(), body, 1))
+    )
+    sent = notes(edits=[edit])
+    assert collected(downloads(tmp_path, sent, sent, [])).parts()
+    with pytest.raises(BackupError, match="or a device"):
+        collected(downloads(tmp_path, notes(edits=[edit, edit]), [], [])).parts()
