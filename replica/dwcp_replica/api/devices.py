@@ -28,6 +28,7 @@ VISIT_TICKS: Final = 60
 FRAME_S: Final = 100e-6
 BYTE_S: Final = 20e-9
 """The estimated time of the main loop for each frame, and for each byte."""
+HANDSHAKE_S: Final = 0.01
 SHARE_OF_TIME: Final = 0.05
 BURST_S: Final = 0.25
 
@@ -67,8 +68,16 @@ class ConnectedDevices:
         """Count a frame that a device has sent or has asked for."""
         self._time.charge(device, FRAME_S + BYTE_S * size_bytes, monotonic_ms())
 
-    def pause(self, device: str) -> Awaitable[None] | None:
-        """What to wait for before reading on, if the device has used up its time."""
+    def pay_for_handshake(self, device: str) -> bool:
+        """Count a new connection. Returns False if the device has used up its time."""
+        if self._time.wait_ms(device, monotonic_ms()):
+            return False
+        self._time.charge(device, HANDSHAKE_S, monotonic_ms())
+        return True
+
+    def pause(self, device: str, spent_s: float) -> Awaitable[None] | None:
+        """Count the time for checking a frame. Returns what to wait for before reading on."""
+        self._time.charge(device, spent_s, monotonic_ms())
         wait_ms = self._time.wait_ms(device, monotonic_ms())
         return asyncio.sleep(wait_ms / 1000) if wait_ms else None
 

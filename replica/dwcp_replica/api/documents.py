@@ -59,7 +59,7 @@ from dwcp_replica.api.problems import RequestError, not_running
 from dwcp_replica.api.reply_routes import REVOKED
 from dwcp_runtime.net.frame_rules import FrameError
 from dwcp_runtime.server.frame_socket import FrameSocket
-from dwcp_runtime.server.http_server import exempt, trust
+from dwcp_runtime.server.http_server import doubt, exempt, trust
 
 FRAME_BYTES_MAX: Final = MAX_OPERATION_BYTES + 524_288
 WRITE_BYTES: Final = 65_536
@@ -289,6 +289,9 @@ class DocumentsHandler:
         socket: FrameSocket,
         key: bytes,
     ) -> None:
+        # Strangers share a budget, and a handshake is refunded to it. Without a limit on that, a
+        # device could keep us busy by connecting in a loop.
+        doubt(request, is_doubted=not self._devices.pay_for_handshake(name))
         exempt(request)
         access = DeviceAccess(documents, name, key)
         conversation = _Conversation(documents, socket, access, self._metrics, FRAME_BYTES_MAX)
@@ -296,8 +299,9 @@ class DocumentsHandler:
 
         async def read(take: Callable[[bytes], None]) -> None:
             def on_frame(frame: bytes) -> Awaitable[None] | None:
+                began_s = time.thread_time()
                 take(frame)
-                return self._devices.pause(name)
+                return self._devices.pause(name, time.thread_time() - began_s)
 
             await socket.serve(on_frame)
 

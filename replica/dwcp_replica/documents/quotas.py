@@ -83,6 +83,7 @@ class Quotas:
         self._sizes: dict[str, int] = {}
         self.used_bytes = 0
         self.share_bytes = SHARE_BYTES_MAX
+        self.member_count = 1
         for document in store:
             self.measure(document)
 
@@ -181,15 +182,28 @@ class Quotas:
     def within_part(
         self, document: Document, operations: Sequence[Operation], *, from_member: bool
     ) -> Sequence[Operation]:
-        """Leave out the operations with which a device would exceed its part."""
+        """Leave out the operations with which a device would exceed its part.
+
+        A device can fill its part with different edits at each member. The members must still take
+        each other's edits, or they would differ for good. So their limit is that much higher.
+        """
         if document.name not in self._authors.devices:
             return operations
-        used_bytes = document.size_bytes
         # Decoding is slow, and most operations fit whatever they contain.
-        bytes_max = sum(OPERATION_BYTES + GROWTH_MAX * len(edit.body) for edit in operations)
-        if used_bytes + bytes_max <= self.part_bytes:
+        unapplied = (*operations, *document.held)
+        bytes_max = sum(OPERATION_BYTES + GROWTH_MAX * len(edit.body) for edit in unapplied)
+        if document.size_bytes + bytes_max <= self.part_bytes:
             return operations
-        limits = self._limits(operations, from_member=from_member)
+        if from_member:
+            limits = [self.member_count * REMOVALS] * len(operations)
+        else:
+            limits = self._limits(operations, from_member=False)
+        # Waiting operations grow when they are applied, and nobody checks them then. Drop them
+        # instead of refusing new ones, among which may be the one that they wait for.
+        after_all_bytes = document.size_bytes + sum(map(memory_bytes, unapplied))
+        if operations and after_all_bytes > min(limits) * self.part_bytes:
+            document.drop_held()
+        used_bytes = document.size_bytes
         kept = []
         for operation, limit in zip(operations, limits, strict=True):
             after_bytes = used_bytes + memory_bytes(operation)

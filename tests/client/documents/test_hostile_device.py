@@ -103,10 +103,10 @@ async def harm_done(path: Path) -> set[str]:
             harm.add("takes another's name")
 
         quotas = devices.members()[0].quotas
-        flood = forged(devices, f"reported/{THIEF}", stolen_key, *["x" * 20_000] * 100)
+        flood = forged(devices, f"reported/{THIEF}", stolen_key, *["x" * 100_000] * 50)
         pass_on(devices, flood, *flood.operations())
         await devices.report(VICTIM)
-        if devices.copies(THIEF)[0].size_bytes > REMOVALS * quotas.part_bytes:
+        if devices.copies(THIEF)[0].size_bytes > quotas.member_count * REMOVALS * quotas.part_bytes:
             harm.add("exceeds its part")
 
         async with devices.device(THIEF, documents_dir=None) as thief:

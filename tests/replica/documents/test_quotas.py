@@ -7,6 +7,7 @@ from dwcp_protocol.crdt.authors import EpochAuthors
 from dwcp_protocol.messages.documents.devices import DeviceKeys
 from dwcp_protocol.messages.documents.operations import Discard, Make, Remove
 from dwcp_replica.documents.quotas import Quotas
+from dwcp_runtime.identity import Ed25519Signer
 from support.client.documents import write
 from support.crdt.costly import operation
 from support.crdt.people import document, rules, signers
@@ -79,10 +80,7 @@ def test_a_full_share_takes_the_edits_before_the_removal_of_a_counter() -> None:
 
 def test_a_full_part_refuses_only_its_devices_new_content() -> None:
     device, client = signers(2)
-    authors = EpochAuthors(())
-    authors.note_device("notes", DeviceKeys("pump", "fleet", (device.public_key,)))
-    quotas = Quotas(DocumentStore(rules()), authors)
-    quotas.share_bytes = 1024**2
+    quotas = quotas_for(device)
     notes = document("notes")
     for author, text in ((device, "x" * 10_000), (device, "y" * 30_000), (client, "z" * 30_000)):
         with notes.edit(author, epoch=0) as edit:
@@ -90,3 +88,41 @@ def test_a_full_part_refuses_only_its_devices_new_content() -> None:
     small, large, by_client = notes.operations()
     kept = quotas.within_part(document("notes"), [small, large, by_client], from_member=False)
     assert kept == [small, by_client]
+
+
+def quotas_for(device: Ed25519Signer) -> Quotas:
+    authors = EpochAuthors(())
+    authors.note_device("notes", DeviceKeys("pump", "fleet", (device.public_key,)))
+    quotas = Quotas(DocumentStore(rules()), authors)
+    quotas.share_bytes = 1024**2
+    quotas.member_count = 4
+    return quotas
+
+
+def test_a_device_gains_nothing_by_sending_its_first_edit_last() -> None:
+    (device,) = signers(1)
+    quotas = quotas_for(device)
+    own = document("notes")
+    for number in range(20):
+        with own.edit(device, epoch=0) as edit:
+            edit.set((str(number), *"nested-maps"), 1)
+    first, *later = own.operations()
+    stored = document("notes")
+    for sent in (*later, first):
+        for kept in quotas.within_part(stored, [sent], from_member=False):
+            stored.receive(kept)
+    assert stored.has(first)
+    assert stored.size_bytes <= quotas.part_bytes < own.size_bytes
+
+
+def test_members_take_each_others_edits_if_a_device_has_filled_its_part_at_each() -> None:
+    (device,) = signers(1)
+    quotas = quotas_for(device)
+    stored = document("notes")
+    for letter in "abcd":
+        clone = document("notes")
+        with clone.edit(device, epoch=0) as edit:
+            edit.set("text", letter * 25_000)
+        (kept,) = quotas.within_part(stored, [edit.operation], from_member=letter != "a")
+        stored.receive(kept)
+    assert stored.size_bytes > 2 * quotas.part_bytes

@@ -183,6 +183,7 @@ class MemberDocuments:
         if self.authors.policy is not None and not isinstance(self.quotas, SiteQuotas):
             self.quotas = SiteQuotas(self.store, self.authors)
         self.quotas.share_bytes = max(1, share_bytes(record.settings.quota_bytes))
+        self.quotas.member_count = len(record.members)
         self.views.enter(record)
         keys = [member.identity for member in record.members]
         self._voters = Voters(record.epoch, scope_of(self.genesis, record), keys)
