@@ -15,16 +15,6 @@ INTERVAL_S = 10
 TIMEOUT_MS = 10_000
 
 
-async def sync(*documents: dwcp.Doc) -> bool:
-    """Catch up with the cluster. Return False if it does not answer in time."""
-    try:
-        for document in documents:
-            await document.synced(TIMEOUT_MS)
-    except (dwcp.TimedOut, dwcp.NotEnoughReplies):
-        return False
-    return True
-
-
 def report(wanted: dwcp.Doc, reported: dwcp.Doc) -> None:
     """Apply the wanted state, and report the result. This uses only the local copies."""
     firmware = wanted.view().get("firmware", "factory")  # a real device would install it now
@@ -39,8 +29,11 @@ async def main(directory: Path, *, once: bool) -> None:
         name = client.device
         wanted = client.doc("wanted")
         reported = client.doc(f"reported/{name}")
-        if not await sync(wanted, reported):
-            print(f"{name} is offline, and uses its saved copies")
+        try:
+            await wanted.synced(TIMEOUT_MS)
+            await reported.synced(TIMEOUT_MS)
+        except (dwcp.TimedOut, dwcp.NotEnoughReplies) as error:
+            print(f"{name} uses its saved copies: {error}")
         while True:
             try:
                 report(wanted, reported)
@@ -62,8 +55,7 @@ parser.add_argument("directory", type=Path)
 parser.add_argument("--once", action="store_true", help="exit after one report")
 arguments = parser.parse_args()
 try:
-    asyncio.run(main(arguments.directory, once=arguments.once))
-except dwcp.DWCPError as error:  # for example, the device was revoked
+    with suppress(KeyboardInterrupt):
+        asyncio.run(main(arguments.directory, once=arguments.once))
+except dwcp.Refused as error:
     raise SystemExit(f"stopped: {error}") from None
-except KeyboardInterrupt:
-    pass

@@ -132,6 +132,10 @@ NOT_FOLLOWED = {
         "cli/data/doc.py: doc list",
         "replica/api/documents.py: doc token",
     },
+    "tests/cli/data/test_device.py": {
+        "cli/data/device.py: device list",
+        "client/driver/driver.py: device list",
+    },
     "tests/cli/data/test_undo.py": {"maintenance/undo/room.py: compact"},
     "tests/cli/cluster/test_archive.py": {
         "cli/cluster/archive.py: archive list",

@@ -16,13 +16,15 @@ import msgspec
 
 from dwcp import errors
 from dwcp.api.devices import check_name
-from dwcp.client import Client, chain_of
+from dwcp.client import Client
 from dwcp_cli.common.exit_codes import EXIT_REFUSED, fail
-from dwcp_cli.common.output import show, table, time_text
+from dwcp_cli.common.output import show, table, time_text, warn
 from dwcp_cli.data.keys import EXIT_HELP, options, until_the_reader_leaves, with_client
 from dwcp_protocol.messages.documents.devices import Device
+from dwcp_protocol.messages.records import EpochRecord
 from dwcp_runtime.files.atomic import PUBLIC, replace_file
 from dwcp_runtime.files.client_directory import (
+    ADDRESS_FILE,
     CLIENT_KEY_FILE,
     DEVICE_FILE,
     GENESIS_FILE,
@@ -74,18 +76,23 @@ def enroll(words: tuple[str, ...], *, root: Path, source: Path, timeout_s: float
     if len({one.name for one in wanted}) < len(wanted):
         raise click.UsageError("a device is named twice, with different keys: name it once")
 
-    async def run(client: Client) -> tuple[list[Device], str]:
+    async def run(client: Client) -> tuple[list[Device], EpochRecord, bytes]:
         await client.enroll_devices({})  # check the client's rights before we write any key
         before = {known.name: known for known in await client.list_devices()}
         for one in wanted:
             _check(one, root / one.name, before.get(one.name))
         keys = {one.name: one.key or _key_in(root / one.name) for one in wanted}
         new = await client.enroll_devices(keys)
-        clients = chain_of(client).current.clients
-        return new, next(own.name for own in clients if own.key == client.public_key)
+        return new, client.record, client.public_key
 
-    new, client_name = with_client(source, timeout_s, run)
+    new, record, own_key = with_client(source, timeout_s, run)
+    client_name = next(client.name for client in record.clients if client.key == own_key)
     files = _files_for_devices(source)
+    if ADDRESS_FILE not in files and not record.has_sites:
+        warn(
+            f"{source} has no public address, so devices elsewhere cannot connect: set "
+            "spec.public.address, export this client again, and repeat this command"
+        )
     for one in wanted:
         directory = root / one.name
         directory.mkdir(parents=True, exist_ok=True, mode=0o700)

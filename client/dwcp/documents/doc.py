@@ -308,7 +308,8 @@ class Doc:
             timeout_ms: How long to wait, in milliseconds.
 
         Raises:
-            Refused: If this client may not read the document.
+            Refused: If this client may not read the document. A revoked device gets this error
+                when the time is up.
             TimedOut: If no quorum reports this version in time. Syncing continues.
             NotEnoughReplies: If the call times out while this client has edits that are not safe.
 
@@ -323,7 +324,14 @@ class Doc:
         goal = f"{self._synchronizer.sync_quorum} members show the same version"
         if self.status == "local":
             goal += ", and this client's edits are safe"
-        await self._until(lambda: self._is_synced(seen), timeout_ms, goal)
+        try:
+            await self._until(lambda: self._is_synced(seen), timeout_ms, goal)
+        except (errors.TimedOut, errors.NotEnoughReplies):
+            # We wait this long because members refuse a new device until they have caught up.
+            if self._synchronizer.is_revoked_device:
+                problem = self._synchronizer.describe_connections()
+                raise errors.Refused(Code.PERMISSION_DENIED, problem) from None
+            raise
         self._synchronizer.mark_read(self.name)
 
     async def safe(self, timeout_ms: int = 15_000) -> None:

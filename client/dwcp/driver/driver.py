@@ -91,6 +91,7 @@ from dwcp_protocol.messages.sites import rights_in
 from dwcp_protocol.messages.watch import Filter, Page, Pull, watched
 from dwcp_runtime import tracing
 from dwcp_runtime.files.client_directory import (
+    ADDRESS_FILE,
     OUTDATED_FILES_ADVICE,
     DeviceName,
     KeySource,
@@ -135,7 +136,7 @@ class _MemberAccess:
         authority: ssl.SSLContext | None,
         public_address: str | None,
     ) -> None:
-        self._public_address = public_address
+        self.public_address = public_address
         self.authority = authority
         self._genesis_hash = genesis_hash
         self._key = key
@@ -146,7 +147,7 @@ class _MemberAccess:
 
     def url_of(self, member: Member) -> str:
         """The URL at which this client reaches a member."""
-        return url_of(member, self._public_address)
+        return url_of(member, self.public_address)
 
     def trust(self, member: Member) -> aiohttp.Fingerprint | ssl.SSLContext:
         """Return what verifies a member's TLS certificate: the CA, or else a known fingerprint."""
@@ -205,11 +206,7 @@ class Driver:
         verifier = Ed25519Verifier()
         seed = secrets.token_bytes(SEED_BYTES)
         self._core = SessionCore(genesis, key, verifier, limits, seed)
-        if (fault := self._core.learn(records, 0)) is not None:
-            raise errors.BadCluster(
-                f"the stored epoch records of this cluster are not valid: {fault}. If the cluster "
-                "was recovered, export this client again"
-            )
+        self._load(records)
         self.device = device
         key_type = ClientKey if device is None else DeviceKey
         self.key = key_type(key, key_source, self._core.checker.records)
@@ -239,6 +236,13 @@ class Driver:
         self._loop: asyncio.AbstractEventLoop
         self._steps: StepScheduler
         self._spans = self._start_tracing() if tracing.is_enabled() else None
+
+    def _load(self, records: tuple[CertifiedRecord, ...]) -> None:
+        if (fault := self._core.learn(records, 0)) is not None:
+            raise errors.BadCluster(
+                f"the stored epoch records of this cluster are not valid: {fault}. If the cluster "
+                "was recovered, export this client again"
+            )
 
     def _start_tracing(self) -> ClientSpans | None:
         try:
@@ -381,7 +385,10 @@ class Driver:
                 "see `dwcp device list`"
             )
         if is_cut_off(connections):
-            return f"no member is connected: {connections[0].url}: {connections[0].problem}"
+            problem = f"no member is connected: {connections[0].url}: {connections[0].problem}"
+            if self._access.public_address or self.record.has_sites:
+                return problem
+            return f"{problem}. The device's directory has no file {ADDRESS_FILE}"
         return ""
 
     def _hooks(self) -> Hooks:

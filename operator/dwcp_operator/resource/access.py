@@ -11,6 +11,7 @@ because the field's name is printed in front of them.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from typing import Annotated, Final, Self
 
@@ -55,7 +56,8 @@ ISSUER_INCOMPLETE: Final = "has an issuer but no secretName: name the Secret for
 
 def _prefix_problem(prefix: str) -> str | None:
     if PLACEHOLDER not in prefix:
-        return None
+        is_mistyped = prefix.startswith(DOCUMENTS_PREFIX) and re.search(r"/\{\w*\}(/|$)", prefix)
+        return f"has an unknown placeholder: write {PLACEHOLDER}" if is_mistyped else None
     # With `a{device}` and `{device}`, the devices `b` and `ab` would get the same document.
     is_whole_part = all(part == PLACEHOLDER for part in prefix.split("/") if PLACEHOLDER in part)
     if is_whole_part and prefix.startswith(DOCUMENTS_PREFIX) and not prefix.endswith("/"):

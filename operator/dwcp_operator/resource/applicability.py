@@ -175,7 +175,7 @@ NO_CEL: Final = Restriction(
 REPLACED_BY_DEVICES: Final = Restriction(
     "because each device now has its own limit",
     lambda _usage: True,
-    "remove it, and enroll the devices with `dwcp device enroll`",
+    "remove it, and give each device an identity (docs/concepts/documents.md#many-devices)",
 )
 NOT_AT_A_SITE: Final = Restriction(
     "with spec.site",

@@ -19,6 +19,7 @@ from dwcp_operator.local import ports
 from dwcp_runtime.identity import Ed25519Signer
 from dwcp_runtime.net.public_address import PORTS
 from support.cli.local import Local, local_cluster, manifest_with
+from support.cli.sites import local_sites
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.thorough]
 
@@ -137,14 +138,14 @@ def test_devices_and_revocations_survive_a_restore(fleet: Fleet, tmp_path: Path)
     fleet.report("pump")
     fleet.report("stolen")
     fleet.enroller.here("device revoke", "stolen")
-    backup = str(tmp_path / "fleet.dwcpbackup")
-    fleet.cluster.here("backup create", "--to", backup)
+    fleet.cluster.here("backup create", "--to", str(tmp_path))
+    (backup,) = map(str, tmp_path.glob("*.dwcpbackup"))
     fleet.report("pump", "--offline")
     fleet.cluster.here("down")
 
     with local_cluster(tmp_path / "restored") as restored:
         manifest = str(tmp_path / "cluster.yaml")
-        printed = fleet.cluster.here(
+        printed = fleet.cluster.ok(
             "backup restore", backup, "--to", str(restored.root), "-f", manifest, "--gateway", "off"
         )
         assert "devices that you have revoked since the backup" in printed
@@ -156,3 +157,38 @@ def test_devices_and_revocations_survive_a_restore(fleet: Fleet, tmp_path: Path)
         assert "no longer enrolled" in fleet.refusal("stolen")
         assert fleet.report("pump") == "safe\n"
         assert (fleet.count("pump"), fleet.count("stolen")) == (3, 1)
+
+
+@pytest.mark.slow
+def test_devices_and_revocations_survive_a_recovery(fleet: Fleet) -> None:
+    fleet.enroll("pump", "stolen")
+    fleet.report("pump")
+    fleet.enroller.here("device revoke", "stolen")
+    fleet.report("pump", "--offline")
+    lost = fleet.cluster.names()[:2]
+    fleet.cluster.here("down")
+    for name in lost:
+        shutil.rmtree(fleet.cluster.root / "members" / name)
+    fleet.cluster.ok("recover", "--yes")
+    fleet.export()
+    assert "enrolled: 0, enrolled before: 1" in fleet.enroll("pump")
+    assert "stolen" not in fleet.enroller.here("device list")
+    assert fleet.report("pump") == "safe\n"
+    assert fleet.count("pump") == 3
+
+
+@pytest.mark.slow
+def test_a_site_serves_a_fleet(tmp_path: Path) -> None:
+    prefixes = [{"prefix": "documents/", "quota": "8Mi", "write": ["paris"]}]
+    with local_sites(tmp_path) as sites:
+        paris, ohio, *_ = sites.found(prefixes=prefixes)
+        paris.here("admin client add", "fleet", "--write", "documents/reported/{device}")
+        enroller = Local(tmp_path / "enroller")
+        paris.here("admin client export", "fleet", str(enroller.root))
+        fleet = Fleet(paris, ohio, enroller, tmp_path / "devices", paris.line["address"])
+        fleet.enroll("pump")
+        for _ in range(2):
+            assert fleet.report("pump") == "safe\n"
+        assert fleet.count("pump") == 2
+        assert "needs the right" in ohio.refused("device revoke", "pump")
+        assert enroller.here("device revoke", "pump") == "revoked\n"

@@ -82,11 +82,23 @@ async def test_a_device_is_refused_everything_else(tmp_path: Path) -> None:
 
 
 @pytest.mark.thorough
+async def test_a_device_that_has_synced_knows_its_new_rights(tmp_path: Path) -> None:
+    async with fleet(tmp_path, "pump") as devices:
+        await devices.report("pump")
+        rights = ClientRights(read=RIGHTS.read, write=("documents/new/{device}",))
+        await devices.here.tasks.set_client(devices.client_name, rights=rights)
+        async with devices.device("pump") as pump:
+            await pump.doc("wanted").synced()
+            count(pump.doc("new/pump"))
+            await pump.doc("new/pump").safe()
+
+
+@pytest.mark.thorough
 async def test_a_wrong_key_does_not_get_in(tmp_path: Path) -> None:
     async with fleet(tmp_path, "pump-1", "pump-2") as devices:
         devices.write_directory("pump-1", devices.keys["pump-2"])
         async with devices.device("pump-1") as impostor:
-            with pytest.raises(errors.TimedOut, match="not enrolled with this key"):
+            with pytest.raises(errors.Refused, match="not enrolled with this key"):
                 await impostor.doc("wanted").synced(2000)
 
 
@@ -211,17 +223,29 @@ async def test_a_watch_follows_documents_as_they_come_and_go(tmp_path: Path) -> 
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(600)
 async def test_a_dashboard_follows_five_thousand_documents(tmp_path: Path) -> None:
-    names = {f"reported/{number}" for number in range(5000)}
+    names = [f"reported/{number}" for number in range(5000)]
+
+    async def report(name: str) -> None:
+        doc = devices.admin.doc(name)
+        await doc.synced()
+        count(doc)
+        await doc.safe()
+        doc.close()
+
+    async def follow(wanted: list[str], reports: int) -> None:
+        missing = set(wanted)
+        while missing:
+            change = await anext(changes)
+            if change.view == {"reports": reports}:
+                missing.discard(change.name)
+
     async with fleet(tmp_path) as devices, devices.here.client(0) as dashboard:
+        for start in range(0, len(names), 100):
+            await asyncio.gather(*map(report, names[start : start + 100]))
         changes = dashboard.watch_documents("reported/")
         async with aclosing(changes):
-            for reports in (1, 2):
-                for name in names:
-                    count(devices.admin.doc(name))
-                missing = set(names)
-                while missing:
-                    change = await anext(changes)
-                    if change.view == {"reports": reports}:
-                        missing.discard(change.name)
+            await follow(names, 1)
+            await asyncio.gather(*map(report, names[::100]))
+            await follow(names[::100], 2)

@@ -14,7 +14,7 @@ import pytest
 
 from dwcp import errors
 from dwcp.client import DOCUMENTS_FILE
-from dwcp.documents._sync.synchronizer import COMBINE_EVERY
+from dwcp.documents._sync.synchronizer import COMBINE_EVERY, FOLLOW_MS
 from dwcp.documents.doc import Doc
 from dwcp_protocol.crdt.replication.receipts import OUTBOX_MAX
 from dwcp_protocol.messages.constants import AUTHOR_SESSIONS_MIN
@@ -48,6 +48,7 @@ async def count_offline(devices: Fleet, times: int, folder: Path | None = None) 
             count(offline.doc("reported/pump"), celsius)
 
 
+@pytest.mark.slow
 async def test_restarts_take_no_more_space_and_an_old_clone_loses_nothing(tmp_path: Path) -> None:
     async with fleet(tmp_path, "pump", limits=EAGER) as devices:
         await devices.report("pump")
@@ -57,10 +58,15 @@ async def test_restarts_take_no_more_space_and_an_old_clone_loses_nothing(tmp_pa
         for copy in devices.copies("pump"):
             assert len(copy.graph.coverage.sessions) <= RUNS_PER_IMAGE + AUTHOR_SESSIONS_MIN + 1
             assert copy.graph.coverage.floors
+        one_member = [devices.here.tasks.places[0].name]
+        async with devices.device("pump", documents_dir=clone, via=one_member) as poorly_connected:
+            with pytest.raises(errors.NotEnoughReplies):
+                await poorly_connected.doc("reported/pump").safe(2 * FOLLOW_MS)
         await devices.report("pump", documents_dir=clone)
         assert await devices.read("pump") == {"reports": 4 * RUNS_PER_IMAGE + 7, "celsius": 4}
 
 
+@pytest.mark.slow
 async def test_a_silent_member_holds_up_only_the_first_compaction(tmp_path: Path) -> None:
     async with fleet(tmp_path, "pump", limits=EAGER) as devices:
         await restart_until_compacted(devices, 1)
@@ -70,6 +76,7 @@ async def test_a_silent_member_holds_up_only_the_first_compaction(tmp_path: Path
         assert any(voter._impatient_rounds for voter in voters)  # noqa: SLF001
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("runs", [1, 10])
 async def test_a_long_outage_leaves_few_edits_to_send(tmp_path: Path, runs: int) -> None:
     reports = OUTBOX_MAX + 100 if runs == 1 else COMBINE_EVERY // 2
@@ -164,6 +171,7 @@ async def test_a_loss_is_reported_once(tmp_path: Path) -> None:
         assert (await devices.read("pump"))["reports"] == 2
 
 
+@pytest.mark.slow
 async def test_no_damage_stops_a_device_or_goes_unreported(tmp_path: Path) -> None:
     seed = int(os.environ.get("DWCP_SEED") or random.randrange(2**32))
     print(f"replay: DWCP_SEED={seed} .venv/bin/pytest {__file__} -k no_damage")
@@ -192,3 +200,12 @@ async def test_no_damage_stops_a_device_or_goes_unreported(tmp_path: Path) -> No
                     is_reported = False
             reports = (await devices.read(name))["reports"]
             assert reports == 12 or (is_reported and 2 <= reports < 12), name
+
+
+async def test_offline_edits_become_safe_without_a_quorum(tmp_path: Path) -> None:
+    async with fleet(tmp_path, "pump") as devices:
+        await devices.report("pump")
+        await count_offline(devices, 3)
+        for place in devices.here.tasks.places[2:]:
+            await devices.here.tasks.stop(place)
+        await devices.report("pump")

@@ -36,13 +36,12 @@ def test_devices_outside_report_while_every_member_is_replaced(make: Make, tmp_p
     cluster = make("demo", clients=CLIENTS, upgrade={"settleTime": "0s"})
     cluster.wait_ready()
     sandbox = cluster.sandbox
-    (tmp_path / "home").mkdir()
-    user = User(cluster, sandbox.kubeconfig, tmp_path / "home")
-    assert "set spec.public.address" in user.run(f"export demo {tmp_path}/admin", code=1)
+    user = User(cluster, sandbox.kubeconfig, tmp_path)
+    assert "set spec.public.address" in user.run("export demo admin", code=1)
     with outside_network(sandbox) as outside:
 
         def dwcp(*words: str, client: str = "admin") -> str:
-            data = ("--data", str(tmp_path / client))
+            data = ("--data", str(user.folder / client))
             return run([*outside.enter, sys.executable, "-m", "dwcp_cli", *words, *data])
 
         def reports() -> dict[str, dict[str, object]]:
@@ -61,19 +60,19 @@ def test_devices_outside_report_while_every_member_is_replaced(make: Make, tmp_p
         address = f"{outside.node}:{FIRST_PORT}"
         cluster.patch(public={"address": address, "service": {"type": "NodePort"}})
         cluster.wait_ready(300)
-        user.run(f"export demo {tmp_path}/admin")
-        user.run(f"export demo {tmp_path}/admin")
-        user.run(f"export demo {tmp_path}/fleet --client fleet")
-        assert "another client's" in user.run(f"export demo {tmp_path}/fleet", code=1)
+        user.run("export demo admin")
+        user.run("export demo admin")
+        user.run("export demo fleet --client fleet")
+        assert "another client's" in user.run("export demo fleet", code=1)
         for path, status in (("metrics", 404), ("dwcp/v1/status", 404), ("dwcp/v1/epochs", 200)):
             url = f"https://{address}/{path}"
             assert int(run([*outside.enter, sys.executable, "-c", ASK, url])) == status
 
         dwcp("doc", "edit", "wanted", "--set", 'firmware="1"')
-        dwcp("device", "enroll", *AWAKE, "sleeper", "--to", str(tmp_path), client="fleet")
+        dwcp("device", "enroll", *AWAKE, "sleeper", "--to", str(user.folder), client="fleet")
         program = [sys.executable, "-m", "support.client.reporting_devices"]
         with subprocess.Popen(
-            [*outside.enter, *program, *(str(tmp_path / name) for name in AWAKE)],
+            [*outside.enter, *program, *(str(user.folder / name) for name in AWAKE)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             env={**os.environ, "PYTHONPATH": str(ROOT / "tests")},

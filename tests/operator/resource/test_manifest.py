@@ -79,6 +79,8 @@ SPEC_PROBLEMS = {
     "ports, such as paris.example:7000",
     "clients: [{name: a, write: ['documents/a{device}']}]": "spec.clients[0].write[0] must name "
     "one document for each device, such as documents/reported/{device}",
+    "clients: [{name: a, read: ['documents/{devcie}']}]": "spec.clients[0].read[0] has an unknown "
+    "placeholder: write {device}",
     "replica: 4": "spec.replica is not a field: did you mean replicas?",
     "zzz: 4": "spec.zzz is not a field: the fields here are trust, replicas, mode, modes, "
     "storage, quota, compaction, "

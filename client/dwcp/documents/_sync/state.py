@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, Protocol
 
 from dwcp_protocol.crdt import Operation, Outbox
 
@@ -47,6 +47,8 @@ class TrackedDocument:
     """
     never_sent: set[bytes] = field(default_factory=set)
     """The hashes of the edits that were made offline. Only these can be combined or moved."""
+    can_merge: set[int] = field(default_factory=set)
+    """The members whose images are recent enough for the edits that are held back."""
     is_held_back: bool = False
     """We send nothing until we know whether `never_sent` must move, and have saved that."""
     has_gaps: bool = False
@@ -62,6 +64,22 @@ class TrackedDocument:
         self._checks = self._checks + 1 if oldest is self._oldest else 1
         self._oldest = oldest
         return self._checks
+
+
+class Watch(Protocol):
+    """Follows the documents with a prefix. Those in `names` stay open."""
+
+    prefix: str
+    names: set[str]
+
+    def note_change(self, name: str) -> None:
+        """Note that something about a document has changed."""
+
+    def note_created(self) -> None:
+        """Note that a member has reported a new document."""
+
+    def wake(self) -> None:
+        """Look at all documents again."""
 
 
 class EditsInProgress:

@@ -44,9 +44,8 @@ from dwcp.documents._sync.edit_sender import EditSender, now_ms
 from dwcp.documents._sync.hooks import Hooks
 from dwcp.documents._sync.member_connections import MemberConnections
 from dwcp.documents._sync.push_source import PushSource
-from dwcp.documents._sync.state import Denials, EditsInProgress, Handle, TrackedDocument
+from dwcp.documents._sync.state import Denials, EditsInProgress, Handle, TrackedDocument, Watch
 from dwcp.documents._sync.strategy_follower import StrategyFollower
-from dwcp.documents.prefix_watch import PrefixWatch
 from dwcp.documents.unsent import discardable
 from dwcp_protocol.crdt import (
     BadEdit,
@@ -116,6 +115,8 @@ FOLLOW_AGAIN_MS: Final = 10_000
 """The timeout of a retry. With short ones, a fleet would keep a busy log from ever answering."""
 
 COMBINE_EVERY: Final = 64
+FOLLOWED_AT_ONCE: Final = 256
+"""If thousands of documents asked the log at once, all would time out and ask again."""
 IMAGES_AT_ONCE: Final = 64
 AHEAD_MS_MAX: Final = 86_400_000
 """A timestamp that is further in the future gets a warning."""
@@ -159,6 +160,7 @@ class Synchronizer:
         )
         # A member of release 0.3.0 sends one image at a time.
         self._fetching = asyncio.Semaphore(IMAGES_AT_ONCE if self._has_version_3 else 1)
+        self._following = asyncio.Semaphore(FOLLOWED_AT_ONCE)
         self._wakeup = asyncio.Event()
         self.denials = Denials()
         self._authors = EpochAuthors(hooks.checker.records.records)
@@ -186,7 +188,7 @@ class Synchronizer:
         # Listeners are kept outside `_tracked`. A deleted document is removed from `_tracked`, but
         # its listeners must still be notified.
         self._listeners: dict[str, set[asyncio.Event]] = {}
-        self._watches: list[PrefixWatch] = []
+        self._watches: list[Watch] = []
         self._loops: tuple[asyncio.Task[None], ...] = ()
         self.is_stopped = False
         if self._file is not None:
@@ -250,7 +252,7 @@ class Synchronizer:
             "`Doc.close`, or watch a longer prefix",
         )
 
-    def add_watch(self, watch: PrefixWatch) -> None:
+    def add_watch(self, watch: Watch) -> None:
         """Tell a watch of changes and of new documents from now on. Raises errors.Refused."""
         if len(self._watches) >= FOLLOWED_MAX:
             message = f"a client can watch at most {FOLLOWED_MAX} prefixes: use shorter ones"
@@ -260,7 +262,7 @@ class Synchronizer:
         for member in self.members.connected():
             self._send_prefixes(member)
 
-    def remove_watch(self, watch: PrefixWatch) -> None:
+    def remove_watch(self, watch: Watch) -> None:
         """Undo `add_watch`. The watch's documents are closed a moment later."""
         if watch in self._watches:
             self._watches.remove(watch)
@@ -360,7 +362,7 @@ class Synchronizer:
             self._note_device(name, self._authors.devices.get(name))
         for document in list(self.store):
             self._retry_held(document.name)
-            self._changed(document.name)  # our right to write it may have changed
+        self._all_changed()  # our rights may have changed
         for name, tracked in self._tracked.items():
             outbox = tracked.outbox
             if outbox.voters.epoch != records.current.epoch:
@@ -470,6 +472,8 @@ class Synchronizer:
         """
         document = self.store.find(name)
         for member in self.members.connected():
+            if self.members.epoch_of(member) > self.epoch:
+                continue  # our rights may have changed, so wait for the record
             exchange = self.exchanges.find(member, name)
             if exchange is not None and sync.has_all_of_peer(document, exchange.state):
                 has_image = exchange.state.their_compactions <= document.compactions
@@ -481,6 +485,12 @@ class Synchronizer:
         checker = self._hooks.checker
         refusing = self._track(name).refusing.intersection(checker.current)
         return len(refusing) >= checker.quorum
+
+    @property
+    def is_revoked_device(self) -> bool:
+        """True if we are a device, and a quorum refuses our key."""
+        refusals = sum(connection.is_refused for connection in self.members.connections())
+        return self._hooks.device is not None and refusals >= self._hooks.checker.quorum
 
     def ask_again(self, name: str) -> None:
         """Ask the members for their versions, also those that have denied us read access."""
@@ -701,11 +711,15 @@ class Synchronizer:
             following.pop(name).result()
         for name, tracked in self._tracked.items():
             if tracked.is_behind and name in following:
-                following[name].add_done_callback(lambda _: self._wakeup.set())
+                following[name].remove_done_callback(self._wake)
+                following[name].add_done_callback(self._wake)
             elif tracked.is_behind:
                 tracked.is_behind = False
-                following[name] = asyncio.create_task(self._follow(name))
+                following[name] = asyncio.create_task(self._follow_in_turn(name))
                 following[name].add_done_callback(self._wake_if_failed)
+
+    def _wake(self, _task: asyncio.Task[None]) -> None:
+        self._wakeup.set()
 
     def _wake_if_failed(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and task.exception() is not None:
@@ -734,14 +748,17 @@ class Synchronizer:
             tracked.is_behind = True
             self._wakeup.set()
 
-    async def _follow(self, name: str) -> None:
+    async def _follow_in_turn(self, name: str) -> None:
+        async with self._following:
+            if (tracked := self._find_open(name)) is not None:
+                tracked.is_behind = False  # the answer covers whatever happened while we waited
+                await self._follow(name, tracked)
+
+    async def _follow(self, name: str, tracked: TrackedDocument) -> None:
         """Fetch a document's incarnation and image from the log.
 
         If our copy is a draft with edits, also create the document in the cluster if necessary.
         """
-        tracked = self._find_open(name)
-        if tracked is None:
-            return
         outbox = tracked.outbox
         document = self.store.document(name)
         # For a draft with edits, send the create request at once. It is harmless if the document
@@ -757,7 +774,7 @@ class Synchronizer:
             await self.edits.until_none()
             if self._find_open(name) is tracked:
                 self._follow_members(name, error)
-                self._release(name)
+                self._ask_for_summaries(name)
             return
         tracked.is_without_log = False
         frontier = agreed.frontier or Frontier((), b"", 0)
@@ -803,6 +820,26 @@ class Synchronizer:
             self._adopt(name, incarnation, None)
         else:
             self.denials.last = f"{name!r} is new, and creating it failed: {error}"
+
+    def _ask_for_summaries(self, name: str) -> None:
+        """The log is unavailable, so let the members say whether held-back edits can be sent."""
+        if self._track(name).is_held_back and not self._is_draft(name):
+            self._track(name).can_merge.clear()
+            for member in self.members.connected():
+                self.members.send(member, encode_gossip(Open(name)))
+
+    def _note_summary(self, member: int, message: SyncMessage) -> None:
+        """Release held-back edits if no image can have forgotten their session, which takes two."""
+        name = message.document
+        tracked = self._track(name)
+        document = self.store.find(name)
+        if message.summary is None or message.incarnation != document.incarnation:
+            return
+        if tracked.is_without_log and message.summary.compactions <= document.compactions + 1:
+            tracked.can_merge.add(member)
+            if len(tracked.can_merge) >= min(self.faulty_max + 1, len(self.members.connected())):
+                self._end_exchanges(name)
+                self._release(name)
 
     def _adopt(self, name: str, incarnation: int, image: bytes | None) -> None:
         """Bring a document to the cluster's incarnation and image.
@@ -909,6 +946,7 @@ class Synchronizer:
             tracked.is_behind = True
             return
         tracked.is_held_back = False
+        tracked.can_merge.clear()
         for member in self.members.connected():
             self._begin_sync(member, name)
         self.sender.send(name, tracked.outbox.unsafe())
@@ -1025,6 +1063,8 @@ class Synchronizer:
         # Drop documents that we never opened. Otherwise a member could fill our memory with them.
         if tracked is None or self._is_paused(name):
             self.exchanges.dropped(member, size_bytes)
+            if tracked is not None and not self._is_draft(name):
+                self._note_summary(member, message)
             return
         document = self.store.find(name)
         if message.incarnation != document.incarnation:
