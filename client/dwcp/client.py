@@ -575,7 +575,7 @@ class Client(Calls):
         Example:
             >>> await client.enroll_devices({"pump-7": bytes(32)})
             Traceback (most recent call last):
-            dwcp.errors.Refused: the client default cannot enroll devices: ...
+            dwcp.errors.Refused: the client ... cannot enroll devices: ...
         """
         return await devices.enroll(self._driver, keys, timeout_ms)
 
@@ -590,7 +590,7 @@ class Client(Calls):
             True if the device was enrolled.
 
         Raises:
-            Refused: If another client has enrolled the device, and this one is no admin.
+            Refused: If this client is not an admin, and could not have enrolled the device.
 
         Example:
             >>> await client.revoke_device("pump-7")

@@ -103,10 +103,12 @@ class DeviceTable:
 
     def revoke(self, name: str, client: bytes) -> Devices | Failure:
         """Remove a device. Only its own client and an admin may do that."""
+        caller = self._access.of(client)
         stored = self._stored(name)
         if stored is None:
-            return Devices(())
-        if not self._may_manage(self._access.of(client), stored.device):
+            could_revoke = caller.rights.admin or has_devices(caller.rights)
+            return Devices(()) if could_revoke else PERMISSION_DENIED
+        if not self._may_manage(caller, stored.device):
             return PERMISSION_DENIED
         self._records.remove(DEVICE + name.encode())
         self._count(stored.owner, -1)
