@@ -17,7 +17,7 @@ from dwcp.driver.driver import driver_of
 from dwcp_maintenance.backups.sources import Sources
 from dwcp_protocol.messages.documents.names import DocumentCreateRequest
 from dwcp_protocol.trusted_history import TrustedHistory
-from dwcp_replica.api import documents as documents_api
+from dwcp_replica.api.document_access import ClientAccess
 from dwcp_replica.node.documents.member_documents import MemberDocuments
 from dwcp_runtime.documents.errors import DocumentFileFull
 from dwcp_runtime.files.client_directory import GENESIS_FILE
@@ -45,8 +45,8 @@ def is_empty(member: MemberDocuments) -> bool:
 async def test_creating_and_deleting_reaches_no_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module in (synchronizer, documents_api):
-        monkeypatch.setattr(module, "OPENED_MAX", 2)
+    monkeypatch.setattr(synchronizer, "OPENED_MAX", 2)
+    monkeypatch.setattr(ClientAccess, "opened_max", 2)
     async with cluster(tmp_path) as here, here.client(0) as ann:
         for name in "abca":
             await write(ann, name, "text")

@@ -174,7 +174,7 @@ async def test_a_closed_document_sends_its_edits_and_frees_its_place(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_folder: bool
 ) -> None:
     monkeypatch.setattr("dwcp.documents._sync.synchronizer.OPENED_MAX", 1)
-    monkeypatch.setattr("dwcp_replica.api.documents.OPENED_MAX", 1)
+    monkeypatch.setattr("dwcp_replica.api.document_access.ClientAccess.opened_max", 1)
     folder = tmp_path / "device" if has_folder else None
     async with cluster(tmp_path) as here, here.client(0, folder) as device:
         closed = device.doc("monday")

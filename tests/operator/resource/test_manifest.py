@@ -75,11 +75,13 @@ SPEC_PROBLEMS = {
     "clients: [{read: [a]}]": "spec.clients[0].name is missing: write it",
     "clients: [{name: App}]": "spec.clients[0].name=App is not a DNS label: "
     "use lower-case letters, digits and hyphens, such as default",
-    "public: {address: example.com}": "spec.public.address is not a host and the first of 20 "
-    "ports, such as paris.example:7000",
-    "clients: [{name: a, write: ['documents/a{device}']}]": "spec.clients[0].write[0] must name "
+    "public: {address: example.com}": "spec.public.address=example.com is not a host and the "
+    "first of 20 ports, such as paris.example:7000",
+    "clients: [{name: a, write: ['documents/a{device}']}]": "spec.clients[0].write[0]="
+    '"documents/a{device}" must name '
     "one document for each device, such as documents/reported/{device}",
-    "clients: [{name: a, read: ['documents/{devcie}']}]": "spec.clients[0].read[0] has an unknown "
+    "clients: [{name: a, read: ['documents/{devcie}']}]": "spec.clients[0].read[0]="
+    '"documents/{devcie}" has an unknown '
     "placeholder: write {device}",
     "replica: 4": "spec.replica is not a field: did you mean replicas?",
     "zzz: 4": "spec.zzz is not a field: the fields here are trust, replicas, mode, modes, "

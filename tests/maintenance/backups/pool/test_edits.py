@@ -41,7 +41,7 @@ def intact(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> bytes:
             edit.set(word, "." * 3000)
     path: Path = tmp_path_factory.mktemp("edits") / "documents.db"
     with closing(DocumentFile(path)) as file:
-        file.replace(document.to_dump())
+        file.replace_all([document.to_dump()])
     return path.read_bytes()
 
 

@@ -71,7 +71,7 @@ class Voters:
             member.follow(name, DocumentInfo(self.table.agreed(name)), incarnation)
             for operation in operations[:count]:
                 member.store.find(name).receive(operation)
-            member.quotas.renew(member.store.find(name))
+            member.quotas.measure(member.store.find(name))
             member.quotas.share_bytes = 1
         return [operation.hash() for operation in operations]
 
@@ -254,7 +254,7 @@ async def test_hosts_that_overwrite_their_status_do_not_fill_the_share(cluster: 
                 assert member.quotas.fitting([edit.operation], from_member=False)
                 document = member.store.find(host.name)
                 document.receive(edit.operation)
-                member.quotas.renew(document)
+                member.quotas.measure(document)
         await cluster.round()
     for member in cluster.members:
         assert all(member.store.find(host.name).view() == host.view() for host in hosts)
