@@ -25,11 +25,11 @@ import asyncio
 import itertools
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from typing import Any, Final, TypeVarTuple, cast
+from typing import Any, Final, cast
 
 import aiohttp
 from aiohttp import WSCloseCode, WSMsgType, web
-from websockets.protocol import Protocol, Side
+from websockets.frames import Close, Frame, Opcode
 
 from dwcp_runtime.net import frame_rules
 from dwcp_runtime.net.frame_rules import FrameError
@@ -40,8 +40,6 @@ HELLO_BYTES_MAX: Final = 512
 """The limit for a connection's first frame."""
 READ_AHEAD_BYTES_MAX: Final = 4 * 1024 * 1024
 """Extra room for data that aiohttp and TLS read in advance. In practice they read far less."""
-
-_Arguments = TypeVarTuple("_Arguments")
 
 
 class FrameSocket(asyncio.Protocol):
@@ -73,9 +71,7 @@ class FrameSocket(asyncio.Protocol):
         self.counts_unsent = False
         """Whether the number for `on_held` includes `unsent_bytes`."""
         self._ws = ws
-        side = Side.SERVER if isinstance(ws, web.WebSocketResponse) else Side.CLIENT
-        self._encoder = Protocol(side)
-        """Encodes outgoing frames. It never sees incoming data."""
+        self._is_client = not isinstance(ws, web.WebSocketResponse)
         self._size_max = size_max
         self._heartbeat_s = heartbeat_s
         self._loop = asyncio.get_running_loop()
@@ -109,18 +105,20 @@ class FrameSocket(asyncio.Protocol):
     def send(self, *frames: bytes) -> int:
         """Send frames immediately, unless the connection is closing. Returns `unsent_bytes`."""
         if self.is_open:
-            for frame in frames:
-                self._encoder.send_binary(frame)
+            encoded = [self._encode(Opcode.BINARY, frame) for frame in frames]
             # With a single write, small frames share a TLS record and a packet.
-            self.transport.write(b"".join(self._encoder.data_to_send()))
+            self.transport.write(b"".join(encoded))
         return self.unsent_bytes
 
-    def _send(self, encode: Callable[[*_Arguments], None], *arguments: *_Arguments) -> None:
-        """Call one of the encoder's methods and write its frame, if the connection is open."""
+    def _send(self, opcode: Opcode, data: bytes) -> None:
+        """Write a control frame, if the connection is open."""
         if self.is_open:
-            encode(*arguments)
-            for data in self._encoder.data_to_send():
-                self.transport.write(data)
+            self.transport.write(self._encode(opcode, data))
+
+    def _encode(self, opcode: Opcode, data: bytes) -> bytes:
+        # The library's `Protocol` could do this too. But it refers to itself, so each closed
+        # connection would leave it behind until a full garbage collection, which takes hours.
+        return Frame(opcode, data).serialize(mask=self._is_client)
 
     async def drain(self) -> None:
         """Wait until the transport wants more data. Raises ConnectionError if it is closing."""
@@ -132,7 +130,7 @@ class FrameSocket(asyncio.Protocol):
         """Send a close frame. Drop the connection if the other side does not close it soon."""
         # Send the frame ourselves, because aiohttp's `close` may close the socket too early. That
         # causes a TCP reset, and the other side may never get to read `reason`.
-        self._send(self._encoder.send_close, code, reason)
+        self._send(Opcode.CLOSE, Close(code, reason).serialize())
         self._is_closing = True
         try:
             await asyncio.wait((self._lost,), timeout=frame_rules.CLOSE_S_MAX)
@@ -154,10 +152,10 @@ class FrameSocket(asyncio.Protocol):
         else:
             prefer_bbr(self.transport)
             if self._silent_heartbeats > 1:
-                self._send(self._encoder.send_ping, b"")
+                self._send(Opcode.PING, b"")
             else:
                 # A pong is a heartbeat that needs no answer (RFC 6455, section 5.5.3).
-                self._send(self._encoder.send_pong, b"")
+                self._send(Opcode.PONG, b"")
             self._timer = self._loop.call_later(self._heartbeat_s, self._heartbeat)
 
     # --- reading --------------------------------------------------------------------------------
@@ -227,7 +225,7 @@ class FrameSocket(asyncio.Protocol):
             if not self._pings.take(None, 1, self._loop.time() * 1000):
                 self.abort(FrameError("ping-flood"))
             elif kind is WSMsgType.PING and self._writable.is_set():
-                self._send(self._encoder.send_pong, data)
+                self._send(Opcode.PONG, data)
         if self.error is not None:
             raise self.error
         return None
