@@ -128,14 +128,17 @@ async def test_a_frame_that_waits_for_its_turn_is_dropped_with_its_connection() 
 async def test_an_ended_connection_is_freed_without_the_garbage_collector(
     data: bytes, cancels: bool, request: pytest.FixtureRequest
 ) -> None:
-    alive: weakref.WeakSet[FrameSocket] = weakref.WeakSet()
+    alive: list[weakref.ref[object]] = []
 
     async def accept(upgrade: web.Request) -> web.StreamResponse:
         exempt(upgrade)
         return await serve_websocket(upgrade, SIZE_MAX, 60, serve)
 
     async def serve(socket: FrameSocket) -> None:
-        alive.add(socket)
+        for part in (socket, *vars(socket).values()):
+            if hasattr(part, "__weakref__") and part is not asyncio.get_running_loop():
+                alive.append(weakref.ref(part))
+        del part
         try:
             await socket.serve(pytest.fail)
         except FrameError as error:
@@ -154,6 +157,9 @@ async def test_an_ended_connection_is_freed_without_the_garbage_collector(
                 client.transport.write(data)
                 await client.serve(pytest.fail)
             client.abort()
-        await until(lambda: not alive, what="the socket is freed")
+        await until(
+            lambda: all(reference() is None for reference in alive),
+            what="the socket and its parts are freed",
+        )
     finally:
         await server.close()
