@@ -210,7 +210,7 @@ class Doc:
         document = self.document
         before = len(document.graph)
         with self._synchronizer.editing(self.name):
-            signer, epoch = self._synchronizer.author_of(self.name)
+            signer, epoch = self._synchronizer.copies.author_of(self.name)
             with document.edit(signer, epoch) as transaction:
                 yield transaction
                 self._check_exists()  # another thread may have deleted it
@@ -365,7 +365,7 @@ class Doc:
             raise errors.Indeterminate(
                 f"edits of {self.name!r} were discarded before they were safe: check the document"
             )
-        if loss := self._synchronizer.take_loss():
+        if loss := self._synchronizer.copies.take_loss():
             raise errors.Indeterminate(f"{loss}: check the documents. All other edits are safe")
         self._doubtful = self._outbox.reported = self._outbox.doubtful
         if count := self._doubtful - reported:
@@ -505,7 +505,7 @@ class Doc:
         # A member counts if it has matched our version at any time during this wait. While other
         # clients keep editing, a whole quorum rarely has our version at the same moment.
         seen.update(self._synchronizer.members_in_sync(self.name))
-        is_sending = self.status == "local" and self._synchronizer.may_write(self.name)
+        is_sending = self.status == "local" and self._synchronizer.copies.may_write(self.name)
         return len(seen) >= self._synchronizer.sync_quorum and not is_sending
 
     async def _until(self, holds: Callable[[], bool], timeout_ms: int, goal: str) -> None:
@@ -527,7 +527,7 @@ class Doc:
             )
             if self.status == "local":
                 message += ". Edits are sent again while the client runs"
-                if not self._synchronizer.may_write(self.name):
+                if not self._synchronizer.copies.may_write(self.name):
                     message += (
                         ", but it may no longer write this document: give the right back, "
                         "or call `Doc.discard_unsent`"

@@ -74,7 +74,7 @@ class LazyDocuments:
 
     def unsent_names(self) -> list[str]:
         """The documents with edits that are not safe yet."""
-        return self._started().unsent_names()
+        return self._started().copies.unsent_names()
 
     def _started(self) -> Synchronizer:
         from dwcp.documents._sync.client_file import ClientFile

@@ -14,7 +14,7 @@ import pytest
 
 from dwcp import errors
 from dwcp.client import Client
-from dwcp.documents._sync import synchronizer
+from dwcp.documents._sync import copies, synchronizer
 from dwcp.driver.driver import driver_of
 from dwcp_protocol.crdt import Document, coverage
 from dwcp_protocol.messages.documents.frontiers import (
@@ -355,7 +355,7 @@ async def test_sessions_are_forgotten_only_after_their_confirmed_edits_have_arri
         here.join()
         await until(lambda: notes.get("runs", "pn-counter") == 6, what="the edit", timeout_s=30)
 
-        monkeypatch.setattr(synchronizer, "_unix_ms", lambda: 0)  # far below the floor
+        monkeypatch.setattr(copies, "unix_ms", lambda: 0)  # far below the floor
         runs = 6
         while runs < 10 or len(notes.document.graph.coverage.sessions) > 3:
             await run_worker(here)

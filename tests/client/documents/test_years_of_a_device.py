@@ -14,7 +14,8 @@ import pytest
 
 from dwcp import errors
 from dwcp.client import DOCUMENTS_FILE
-from dwcp.documents._sync.synchronizer import COMBINE_EVERY, FOLLOW_MS
+from dwcp.documents._sync.copies import COMBINE_EVERY
+from dwcp.documents._sync.synchronizer import FOLLOW_MS
 from dwcp.documents.doc import Doc
 from dwcp_protocol.crdt.replication.receipts import OUTBOX_MAX
 from dwcp_protocol.messages.constants import AUTHOR_SESSIONS_MIN

@@ -79,7 +79,7 @@ def offline_synchronizer(client: Client, *opened: str) -> Synchronizer:
     """A synchronizer without connections. The test passes it the members' messages."""
     synchronizer = Synchronizer(driver_of(client)._hooks(), None, None)
     for name in opened:
-        synchronizer._track(name)
+        synchronizer.copies.track(name)
         synchronizer._open.add(name)
     return synchronizer
 

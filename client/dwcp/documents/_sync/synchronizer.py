@@ -12,64 +12,46 @@ One member also sends us the operations of other clients. Signatures prevent for
 waits until we are in sync with a quorum. That is enough to learn of the safe operations: each is
 stored on d+1 members, and every quorum includes at least one of those members.
 
-`_follow` reads the document's device from the log, and two more facts:
-
-- The incarnation. Members accept an edit only if it is signed for the right incarnation. Until the
-  client knows that number, the local copy is a *draft*, whose edits must be signed again later.
-- The digest of the image.
-
-An edit that is made without a connection is *held back*. No member can have it, so we may still
-combine it with later ones. When we are connected again, we first look whether the image has
-forgotten its session, and only then send it.
+`_follow` reads from the log a document's device, its incarnation, and the digest of its image.
+copies.py says when an edit has to wait for these.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import secrets
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import replace
-from itertools import dropwhile, filterfalse, islice
 from typing import Any, Final
 
 import msgspec
 
 from dwcp import errors
 from dwcp.documents._sync.catalog import DeviceCatalog, Known, LogCatalog
-from dwcp.documents._sync.client_file import ClientFile, Saved
+from dwcp.documents._sync.client_file import ClientFile
+from dwcp.documents._sync.copies import Copies, unix_ms
 from dwcp.documents._sync.edit_sender import EditSender, now_ms
 from dwcp.documents._sync.hooks import Hooks
 from dwcp.documents._sync.member_connections import MemberConnections
 from dwcp.documents._sync.push_source import PushSource
 from dwcp.documents._sync.state import Denials, EditsInProgress, Handle, TrackedDocument, Watch
 from dwcp.documents._sync.strategy_follower import StrategyFollower
-from dwcp.documents.unsent import discardable
 from dwcp_protocol.crdt import (
     BadEdit,
     Document,
-    DocumentStore,
     Operation,
-    OperationRefused,
     Outbox,
     Resolutions,
-    Rules,
-    Voters,
 )
-from dwcp_protocol.crdt.authors import CurrentAuthors, EpochAuthors
-from dwcp_protocol.crdt.combine import combine
 from dwcp_protocol.crdt.coverage import stamp_of
 from dwcp_protocol.crdt.replication import sync
 from dwcp_protocol.crdt.replication.exchanges import Exchanges
-from dwcp_protocol.crdt.resign import is_too_old, resign
 from dwcp_protocol.messages.codes import Code
 from dwcp_protocol.messages.documents.devices import (
     DEVICES_VERSION,
     DeviceAnswer,
     DeviceKeys,
-    rights_of_device,
 )
 from dwcp_protocol.messages.documents.frontiers import (
     Frontier,
@@ -93,16 +75,12 @@ from dwcp_protocol.messages.documents.gossip import (
     encode_gossip,
 )
 from dwcp_protocol.messages.documents.operations import (
-    STAMP_MAX,
     Receipt,
     SyncMessage,
     decode_operation_header,
 )
 from dwcp_protocol.messages.hello import EpochNotice
 from dwcp_protocol.messages.quorum import agreed_values
-from dwcp_protocol.messages.records import scope_of
-from dwcp_protocol.messages.signing import Signer
-from dwcp_runtime.documents.errors import log_failure
 from dwcp_runtime.documents.fetch_image import ImageFetcher
 
 TICK_S: Final = 0.1
@@ -114,7 +92,6 @@ FOLLOW_MS: Final = 2_000
 FOLLOW_AGAIN_MS: Final = 10_000
 """The timeout of a retry. With short ones, a fleet would keep a busy log from ever answering."""
 
-COMBINE_EVERY: Final = 64
 FOLLOWED_AT_ONCE: Final = 256
 """If thousands of documents asked the log at once, all would time out and ask again."""
 IMAGES_AT_ONCE: Final = 64
@@ -138,11 +115,8 @@ class Synchronizer:
         self.check_running = hooks.check_running
         self.resolutions = Resolutions()
         self._file = file
-        if self._file is not None:
-            signer, _ = hooks.author()
-            self._file.read(signer.public_key)
-            # The client's directory may be read-only, and then has only the records of its export.
-            hooks.learn(self._file.records(hooks.genesis.hash()))
+        self.copies = Copies(hooks, file)
+        self.store = self.copies.store
         self.edits = EditsInProgress()
         self.members = MemberConnections(
             hooks,
@@ -163,55 +137,18 @@ class Synchronizer:
         self._following = asyncio.Semaphore(FOLLOWED_AT_ONCE)
         self._wakeup = asyncio.Event()
         self.denials = Denials()
-        self._authors = EpochAuthors(hooks.checker.records.records)
-        # A session is a sequence of our operations, each building on the previous one. Each run of
-        # the program starts a new session. To continue the old session, we would need its last
-        # operation, but our file may be outdated, missing, or a clone of another.
-        rules = Rules(
-            hooks.genesis.hash(),
-            hooks.verifier,
-            self._authors,
-            log_failure,
-            _new_session(),
-            _unix_ms,
-        )
-        saved = Saved(DocumentStore(rules))
-        if self._file is not None:
-            self._authors.devices = self._file.devices()
-            saved = self._file.documents(rules)
-        self.store = saved.store
         self.exchanges = Exchanges(self.store, self._send_pending)
         self.source = PushSource(self.members.send)
-        self.sender = EditSender(hooks, self.members, self.exchanges, self.source, self._may_send)
-        self._tracked: dict[str, TrackedDocument] = {}
+        self.sender = EditSender(
+            hooks, self.members, self.exchanges, self.source, self.copies.may_send
+        )
         self._open: set[str] = set()
-        # Listeners are kept outside `_tracked`. A deleted document is removed from `_tracked`, but
-        # its listeners must still be notified.
+        # Listeners are kept apart from the copies. A deleted document loses its copy, but its
+        # listeners must still be notified.
         self._listeners: dict[str, set[asyncio.Event]] = {}
         self._watches: list[Watch] = []
         self._loops: tuple[asyncio.Task[None], ...] = ()
         self.is_stopped = False
-        if self._file is not None:
-            self._restore(self._file, saved)
-
-    def _restore(self, file: ClientFile, saved: Saved) -> None:
-        """Go on where the last run has ended."""
-        file.refill = self._save_everything
-        rules = self.store.rules
-        current_authors = CurrentAuthors(self._authors, self.author)
-        for name in file.enter(rules.genesis, self.store.names()):
-            document = self.store.find(name)
-            # The file's note of its cluster has no checksum, so let the signatures decide.
-            if not any(map(document.is_signed, islice(document.operations(), 1))):
-                self._track(name).is_foreign = True
-                document.rules = replace(rules, authors=current_authors)
-        for name, unsent in saved.unsent.items():
-            tracked = self._track(name)
-            for operation in unsent:
-                tracked.outbox.add(operation)
-            tracked.never_sent = saved.never_sent.intersection(map(Operation.hash, unsent))
-            tracked.is_held_back = bool(tracked.never_sent)
-            tracked.has_gaps = bool(self._beyond_gaps(name))
         self._sync_in_background()
 
     # --- for the client ------------------------------------------------------------------------
@@ -219,12 +156,12 @@ class Synchronizer:
     def open(self, name: str, *, is_in_background: bool = False) -> None:
         """Keep a document in sync from now on."""
         if name in self._open:
-            self._tracked[name].is_in_background &= is_in_background
+            self.copies.tracked[name].is_in_background &= is_in_background
             return
         if len(self._open) >= self._opened_max:  # the members would never sync it
             self._make_room()
         self._start_syncing(name)
-        self._tracked[name].is_in_background = is_in_background
+        self.copies.tracked[name].is_in_background = is_in_background
 
     def is_open(self, name: str) -> bool:
         """True if we exchange this document with the members."""
@@ -242,7 +179,7 @@ class Synchronizer:
 
     def _make_room(self) -> None:
         """Pause a background document, so that the application can open another one."""
-        for name, tracked in self._tracked.items():
+        for name, tracked in self.copies.tracked.items():
             if tracked.is_in_background and not self._is_watched(name):
                 self._stop_syncing(name)
                 return
@@ -277,32 +214,25 @@ class Synchronizer:
             prefixes = tuple(watch.prefix for watch in self._watches)
             self.members.send(member, encode_gossip(Follow(prefixes)))
 
-    def unsent_names(self) -> list[str]:
-        """The documents with edits that are not safe yet."""
-        return sorted(name for name, tracked in self._tracked.items() if tracked.outbox.unsafe())
-
     def _sync_in_background(self) -> None:
         """Sync the documents that the application does not use, while they have unsent edits."""
-        for name, tracked in list(self._tracked.items()):
+        for name, tracked in list(self.copies.tracked.items()):
             if tracked.is_in_background and not (tracked.outbox.unsafe() or self._is_watched(name)):
                 self._stop_syncing(name)
-        waiting = [name for name in self.unsent_names() if name not in self._open]
+        waiting = [name for name in self.copies.unsent_names() if name not in self._open]
         for name in waiting[: self._opened_max - len(self._open)]:
             self.open(name, is_in_background=True)
 
     def _stop_syncing(self, name: str) -> None:
-        tracked = self._tracked[name]
+        tracked = self.copies.tracked[name]
         self._open.remove(name)
         tracked.is_in_background = False
         tracked.refusing.clear()
         self._end_exchanges(name)
         if self._file is None and not tracked.outbox.unsafe():
-            del self._tracked[name]
-            self.store.reset(name, 0)
-            self._authors.note_device(name, None)
+            self.copies.forget(name)
+            self.copies.begin_session()
             self.resolutions.forget(name)
-            # The next copy starts empty, so it cannot continue the session of this one.
-            self.store.rules = _with_new_session(self.store.rules)
 
     def _end_exchanges(self, name: str) -> None:
         self.exchanges.reset(name)
@@ -315,11 +245,11 @@ class Synchronizer:
             self._begin_sync(member, name)
 
     def _start_syncing(self, name: str) -> None:
-        tracked = self._track(name)
+        tracked = self.copies.track(name)
         self._open.add(name)
         tracked.is_unread = self._file is None
         tracked.is_behind = True
-        self._note_device(name, self._authors.devices.get(name))
+        self.copies.note_device(name, self.copies.authors.devices.get(name))
         self.strategies.make_due()
         self._start_loops()
         self._wakeup.set()
@@ -334,39 +264,21 @@ class Synchronizer:
             )
             self.update_members()
 
-    def _note_device(self, name: str, device: DeviceKeys | None) -> None:
-        """Use the device that the log has named. A device adds itself before the log does."""
-        own = self._hooks.device
-        if own is not None and name in self._own_documents():
-            signer, _ = self.author()
-            keys = () if device is None else device.keys
-            if signer.public_key not in keys:
-                device = DeviceKeys(own.name, own.client, (*keys, signer.public_key))
-        self._authors.note_device(name, device)
-        if self._file is not None:
-            self._file.save_device(name, device)
-
-    def _own_documents(self) -> tuple[str, ...]:
-        """The documents that this device may write in the newest known epoch."""
-        assert self._hooks.device is not None, "only devices own documents"
-        record = self._hooks.checker.records.current
-        return rights_of_device(record, self._hooks.device.name, self._hooks.device.client).own
-
     def update_members(self) -> None:
         """Switch to the newest epoch: connect to its members, and accept only their receipts."""
         records = self._hooks.checker.records
         self._save_records()  # before any operation of the new epoch is saved
         for record in records.records:
-            self._authors.add(record)
+            self.copies.authors.add(record)
         for name in self._open:
-            self._note_device(name, self._authors.devices.get(name))
+            self.copies.note_device(name, self.copies.authors.devices.get(name))
         for document in list(self.store):
             self._retry_held(document.name)
         self._all_changed()  # our rights may have changed
-        for name, tracked in self._tracked.items():
+        for name, tracked in self.copies.tracked.items():
             outbox = tracked.outbox
             if outbox.voters.epoch != records.current.epoch:
-                outbox.change_epoch(self._voters())
+                outbox.change_epoch(self.copies.voters())
                 self.sender.request_receipts(name, outbox.unsafe())
         self.members.update()
 
@@ -374,14 +286,8 @@ class Synchronizer:
         """Tell a member that has just connected whether it is our source."""
         checker = self._hooks.checker
         # Only a member of our own site can send us the edits of all sites (see `_vouched`).
-        site = self._authors.site_of(checker.peers[member].identity)
-        self.source.add(member, is_preferred=site is not None and site == self._own_site())
-
-    def _own_site(self) -> str | None:
-        if self._hooks.device is not None:
-            return self._authors.site_of_client(self._hooks.device.client)
-        signer, _ = self.author()
-        return self._authors.site_of(signer.public_key)
+        site = self.copies.authors.site_of(checker.peers[member].identity)
+        self.source.add(member, is_preferred=site is not None and site == self.copies.own_site())
 
     def _save_records(self) -> None:
         if self._file is not None:
@@ -424,14 +330,14 @@ class Synchronizer:
     def _is_sending_in_background(self) -> bool:
         """True if saved edits are on their way. Short programs would otherwise never send them."""
         return bool(self.members.connected()) and any(
-            self._tracked[name].is_in_background and self.may_write(name)
-            for name in self.unsent_names()
+            self.copies.tracked[name].is_in_background and self.copies.may_write(name)
+            for name in self.copies.unsent_names()
         )
 
     def _only_in_memory(self) -> list[str]:
         if self._file is not None:
             return []
-        return self.unsent_names()
+        return self.copies.unsent_names()
 
     def close(self) -> None:
         """Save any unsaved operations, and close the file."""
@@ -477,13 +383,13 @@ class Synchronizer:
             exchange = self.exchanges.find(member, name)
             if exchange is not None and sync.has_all_of_peer(document, exchange.state):
                 has_image = exchange.state.their_compactions <= document.compactions
-                if has_image or self._track(name).is_without_log:
+                if has_image or self.copies.track(name).is_without_log:
                     yield member
 
     def is_forbidden(self, name: str) -> bool:
         """True if a quorum denies us read access. A smaller group could be lying or out of date."""
         checker = self._hooks.checker
-        refusing = self._track(name).refusing.intersection(checker.current)
+        refusing = self.copies.track(name).refusing.intersection(checker.current)
         return len(refusing) >= checker.quorum
 
     @property
@@ -502,21 +408,16 @@ class Synchronizer:
         for member in self.members.connected():
             if member in refusing:
                 self._begin_sync(member, name)
-            elif not self._is_paused(name):
+            elif not self.copies.is_paused(name):
                 self.exchanges.begin(member, name)
-
-    def may_write(self, name: str) -> bool:
-        """True if this client may edit the document in the newest known epoch."""
-        signer, epoch = self.author()
-        return bool(self._authors.may_write(name, signer.public_key, epoch))
 
     def is_unread(self, name: str) -> bool:
         """True if the local copy started out empty, and no `Doc.synced` has completed yet."""
-        return name in self._tracked and self._tracked[name].is_unread
+        return name in self.copies.tracked and self.copies.tracked[name].is_unread
 
     def mark_read(self, name: str) -> None:
         """Note that `Doc.synced` has returned."""
-        self._track(name).is_unread = False
+        self.copies.track(name).is_unread = False
 
     def describe_connections(self) -> str:
         """Say how many members are connected, or why the client cannot connect."""
@@ -527,66 +428,17 @@ class Synchronizer:
 
     def outbox(self, name: str) -> Outbox:
         """The operations that wait for receipts."""
-        return self._track(name).outbox
-
-    def author_of(self, name: str) -> tuple[Signer, int]:
-        """The key and the epoch for a new edit of this document."""
-        signer, epoch = self.author()
-        device = self._hooks.device
-        if device is not None and name not in (own := self._own_documents()):
-            allowed = f"only {', '.join(map(repr, own))}" if own else "no document"
-            raise OperationRefused("author", f"the device {device.name} may write {allowed}")
-        if self._track(name).is_foreign:
-            # A restored cluster counts from epoch 0 again, but an edit cannot have a lower epoch
-            # than its predecessors. `_sign_again` sets the real epoch before the edit is sent.
-            graph = self.store.find(name).graph
-            epoch = max((graph.links(head).epoch for head in graph.heads), default=epoch)
-        return signer, epoch
+        return self.copies.track(name).outbox
 
     def publish(self, name: str, operations: list[Operation]) -> None:
         """Store our own operations durably, then send them."""
         self.check_running()  # a forked process must never send edits under its parent's session
-        # Save before sending. Our operations are numbered. If we sent number 5 and then failed to
-        # save it, we could later sign a different number 5, which would look like an attack.
-        tracked = self._track(name)
-        is_offline = tracked.is_held_back or not self.members.connected()
-        if self._file is not None:
-            try:
-                self._file.save_own(name, operations, is_never_sent=is_offline)
-            except errors.NotExecuted:  # the disk is full: undo the edit, so that it is never sent
-                self.store.document(name).take_back(operations)
-                raise
-        for operation in operations:
-            tracked.outbox.add(operation)
-        if is_offline:
-            tracked.is_held_back = True
-            tracked.never_sent.update(map(Operation.hash, operations))
-            if len(tracked.never_sent) % COMBINE_EVERY == 0:
-                self._combine(name)
+        self.copies.add_own(name, operations, is_connected=bool(self.members.connected()))
         self._changed(name)
-        if self._is_draft(name):
+        if self.copies.is_draft(name):
             self._ask_log(name)
         else:
             self.sender.send(name, operations)
-
-    def _combine(self, name: str) -> None:
-        tracked = self._tracked[name]
-        combined = combine(self.store.find(name), tracked.never_sent, *self.author_of(name))
-        if combined is not None:
-            tracked.outbox.remove(combined.old)
-            for operation in combined.new:
-                tracked.outbox.add(operation)
-            self._hold_back(name, combined.old, combined.new)
-            if self._file is not None:
-                self._file.swap_own(name, combined.old, combined.new)
-
-    def take_loss(self) -> str:
-        """Say once which edits were lost when the file was repaired. Returns "" if none were."""
-        if self._file is None:
-            return ""
-        loss = self._file.loss
-        self._file.loss = ""
-        return loss
 
     @contextmanager
     def editing(self, name: str) -> Iterator[None]:
@@ -607,31 +459,20 @@ class Synchronizer:
 
     def discard(self, name: str) -> None:
         """Remove the local copy of a deleted document. Using its `Doc` then raises an error."""
-        outbox = self.outbox(name)
-        outbox.is_deleted = True
-        if gone := [operation.hash() for operation in outbox.unsafe()]:
-            _log.warning("%r was deleted, with %d edits that were not safe", name, len(gone))
-        del self._tracked[name]
+        self.copies.delete(name)
         self._open.discard(name)
-        self.store.reset(name, 0)
         self._end_exchanges(name)
         self.resolutions.forget(name)
-        self._authors.note_device(name, None)
-        if self._file is not None:
-            self._file.save_device(name, None)
-            self._file.note_done(gone)
-            self._file.rewrite(self.store.find(name).to_dump())
-            self._file.save()
         self._changed(name)
 
     def handle(self, name: str) -> Handle:
         """The state that a new `Doc` shares with the other open ones of this name."""
-        return self._track(name).handle
+        return self.copies.track(name).handle
 
     def close_document(self, name: str) -> None:
         """See Doc.close."""
         self._check_not_editing(name)
-        tracked = self._tracked[name]
+        tracked = self.copies.tracked[name]
         tracked.handle.is_closed = True
         tracked.handle = Handle()
         if tracked.outbox.unsafe() or self._is_watched(name):
@@ -644,23 +485,11 @@ class Synchronizer:
         """See Doc.discard_unsent."""
         self.check_running()
         self._check_not_editing(name)
-        tracked = self._tracked[name]
-        document = self.store.document(name)
-        operations = discardable(document, tracked.outbox.unsafe())
-        if not operations:
-            return 0
-        if self._file is not None:  # first, so that nothing changes if the disk is full
-            self._file.remove_own(name, operations)
-        tracked.outbox.remove(operations)
-        tracked.never_sent.difference_update(map(Operation.hash, operations))
-        tracked.handle.discarded += len(operations)
-        document.take_back(operations)
-        # A member may have a discarded operation. If we continued its session, the session would
-        # fork, and an image with one branch would claim to contain the other.
-        document.rules = _with_new_session(document.rules)
-        self._restart_exchanges(name)  # the members must forget which operations we had
-        self._changed(name)
-        return len(operations)
+        count = self.copies.discard_unsent(name)
+        if count:
+            self._restart_exchanges(name)  # the members must forget which operations we had
+            self._changed(name)
+        return count
 
     def _check_not_editing(self, name: str) -> None:
         if name in self.edits:
@@ -680,15 +509,8 @@ class Synchronizer:
 
     # --- internals -----------------------------------------------------------------------------
 
-    def _track(self, name: str) -> TrackedDocument:
-        """Return a document's entry in `_tracked`, and create the entry if necessary."""
-        if name not in self._tracked:
-            outbox = Outbox(name, self._voters(), self._hooks.verifier)
-            self._tracked[name] = TrackedDocument(outbox)
-        return self._tracked[name]
-
     def _find_open(self, name: str) -> TrackedDocument | None:
-        return self._tracked[name] if name in self._open else None
+        return self.copies.tracked[name] if name in self._open else None
 
     async def _follow_forever(self) -> None:
         following: dict[str, asyncio.Task[None]] = {}
@@ -709,7 +531,7 @@ class Synchronizer:
         """Give each document that is behind a task, so that a slow one delays no other."""
         for name in [name for name, task in following.items() if task.done()]:
             following.pop(name).result()
-        for name, tracked in self._tracked.items():
+        for name, tracked in self.copies.tracked.items():
             if tracked.is_behind and name in following:
                 following[name].remove_done_callback(self._wake)
                 following[name].add_done_callback(self._wake)
@@ -725,25 +547,8 @@ class Synchronizer:
         if not task.cancelled() and task.exception() is not None:
             self._wakeup.set()
 
-    def _is_draft(self, name: str) -> bool:
-        """True if the document's edits must be signed again before members can accept them.
-
-        There are two cases. Either we don't know the incarnation yet, or our copy is *foreign*: the
-        cluster was restored from a backup, and our edits are still signed for the old cluster.
-        """
-        return self._track(name).is_foreign or not self.store.find(name).incarnation
-
-    def _may_send(self, name: str) -> bool:
-        return name in self._tracked and not (self._is_draft(name) or self._is_paused(name))
-
-    def _is_paused(self, name: str) -> bool:
-        """True if an exchange would give the members edits that they must not get yet."""
-        tracked = self._track(name)
-        # The edits of a draft are no danger, because no member accepts their signatures.
-        return tracked.is_foreign or (tracked.is_held_back and not self._is_draft(name))
-
     def _ask_log(self, name: str) -> None:
-        tracked = self._track(name)
+        tracked = self.copies.track(name)
         if not tracked.is_behind:  # if it is already set, `_run` will soon retry
             tracked.is_behind = True
             self._wakeup.set()
@@ -765,7 +570,7 @@ class Synchronizer:
         # exists. If we first asked whether it exists, a slow log could make that query time out
         # every time, and we would never create the document. A create request, in contrast, can
         # take effect even after its timeout.
-        is_new = self._is_draft(name) and bool(outbox.unsafe())
+        is_new = self.copies.is_draft(name) and bool(outbox.unsafe())
         known = Known() if tracked.is_foreign else Known(document.incarnation, document.compactions)
         timeout_ms = FOLLOW_AGAIN_MS if tracked.is_without_log else FOLLOW_MS
         try:
@@ -795,20 +600,20 @@ class Synchronizer:
             tracked.is_behind = True  # no member has sent the image, so try again
         elif agreed.frontier is None:
             tracked.is_behind |= is_new  # a device has to wait until the members create it
-        elif image is not document.image or self._is_draft(name):
+        elif image is not document.image or self.copies.is_draft(name):
             self._adopt(name, frontier.incarnation, image)
         else:
             self._release(name)
 
     def _learn_device(self, name: str, device: DeviceKeys | None) -> None:
-        before = self._authors.devices.get(name)
-        self._note_device(name, device)
-        if self._authors.devices.get(name) != before and self._may_send(name):
+        before = self.copies.authors.devices.get(name)
+        self.copies.note_device(name, device)
+        if self.copies.authors.devices.get(name) != before and self.copies.may_send(name):
             self._restart_exchanges(name)  # we may have refused its edits
 
     def _follow_members(self, name: str, error: errors.DWCPError) -> None:
         """The log is unavailable, so accept an incarnation if d+1 members report the same one."""
-        tracked = self._track(name)
+        tracked = self.copies.track(name)
         tracked.is_behind = True
         tracked.is_without_log = True
         self._changed(name)
@@ -823,15 +628,15 @@ class Synchronizer:
 
     def _ask_for_summaries(self, name: str) -> None:
         """The log is unavailable, so let the members say whether held-back edits can be sent."""
-        if self._track(name).is_held_back and not self._is_draft(name):
-            self._track(name).can_merge.clear()
+        if self.copies.track(name).is_held_back and not self.copies.is_draft(name):
+            self.copies.track(name).can_merge.clear()
             for member in self.members.connected():
                 self.members.send(member, encode_gossip(Open(name)))
 
     def _note_summary(self, member: int, message: SyncMessage) -> None:
         """Release held-back edits if no image can have forgotten their session, which takes two."""
         name = message.document
-        tracked = self._track(name)
+        tracked = self.copies.track(name)
         document = self.store.find(name)
         if message.summary is None or message.incarnation != document.incarnation:
             return
@@ -842,155 +647,36 @@ class Synchronizer:
                 self._release(name)
 
     def _adopt(self, name: str, incarnation: int, image: bytes | None) -> None:
-        """Bring a document to the cluster's incarnation and image.
-
-        - A normal copy switches to the image, and keeps the operations that the image lacks.
-        - A draft is replaced by a fresh copy of the image. Our unconfirmed edits are then signed
-          again, and applied to that copy.
-        """
-        old = self.store.document(name)
-        tracked = self._track(name)
-        outbox = tracked.outbox
-        is_draft = self._is_draft(name)
-        document = self.store.reset(name, incarnation) if is_draft else old
-        known_heads = document.heads
-        document.adopt(image)
-        unsafe = outbox.unsafe()
-        doubtful = outbox.doubtful
-        if is_draft:
-            self._sign_again(old, document)
-            tracked.is_foreign = False
+        """Bring a document to the cluster's incarnation and image, and send what that allows."""
+        was_draft = self.copies.is_draft(name)
+        needs_repair = self.copies.adopt(name, incarnation, image)
+        if was_draft:
             self.exchanges.reset(name)
-        elif too_old := self._too_old(name, unsafe):
-            document.take_back(too_old)
-            self._move(name, too_old)
-        outbox.compacted(document.graph.coverage)
-        if outbox.doubtful > doubtful:
-            _log.warning("%d edits of %r came too late, and may be lost", outbox.doubtful, name)
-        self._rewrite(name, unsafe)
-        if tracked.is_held_back:
+        self._changed(name)
+        if self.copies.track(name).is_held_back:
             self._release(name)
-        elif unsafe or document.heads != known_heads:
-            self.sender.repair(name, outbox.unsafe())
-
-    def _too_old(self, name: str, edits: Sequence[Operation]) -> list[Operation]:
-        """The edits that must move into a new session. Those that follow one move with it."""
-        coverage = self.store.find(name).graph.coverage
-        never_sent = [edit for edit in edits if edit.hash() in self._track(name).never_sent]
-        return list(dropwhile(lambda edit: not is_too_old(coverage, edit), never_sent))
-
-    def _move(self, name: str, edits: Sequence[Operation]) -> None:
-        """Repeat edits that no member has, and that our copy lacks, in a new session."""
-        document = self.store.find(name)
-        signer, epoch = self._writer_of(name)
-        moved = resign(document, edits, signer, epoch, into_session=_new_session())
-        self.outbox(name).replace(edits, moved)
-        self._hold_back(name, edits, moved)
-
-    def _writer_of(self, name: str) -> tuple[Signer, int]:
-        signer, epoch = self.author()
-        # If we have lost the right to write, the edits must stay until the program discards them.
-        return signer, self._authors.last_writable_epoch(name, signer.public_key, epoch)
-
-    def _sign_again(self, draft: Document, document: Document) -> None:
-        """Repeat a draft's unconfirmed edits in the document that replaces the draft."""
-        name = document.name
-        tracked = self._track(name)
-        session = draft.rules.session
-        unsafe = tracked.outbox.unsafe()
-        earlier = {edit for edit in unsafe if decode_operation_header(edit.body).session != session}
-        too_old = self._too_old(name, [edit for edit in unsafe if edit in earlier])
-        # Find the edits that `document` lacks. These include all edits from this run of the
-        # program, which were never sent. Don't ask `document.has` about those edits. It assumes
-        # that edits with old timestamps are in the image, and would be wrong if our clock is
-        # behind.
-        included = set(filter(document.has, earlier)).difference(too_old)
-        missing = [edit for edit in unsafe if edit not in included]
-        dropped = set(draft.operations()).difference(missing)
-        lost_count = sum(not document.has(edit) for edit in dropped)
-        if lost_count:
-            _log.warning("the cluster's backup lacked %d edits of %r", lost_count, name)
-        signer, epoch = self._writer_of(name)
-        # A repeated edit normally keeps its original epoch. But if our key has changed or the
-        # cluster was restored, that epoch may not list our key. We then use `epoch`.
-        is_same_key = all(edit.author == signer.public_key for edit in missing)
-        repeated = resign(
-            document,
-            missing,
-            signer,
-            None if is_same_key and not tracked.is_foreign else epoch,
-            session,
-            before_restore=draft if tracked.is_foreign else None,
-            into_session=_new_session() if too_old else None,
-        )
-        tracked.outbox.replace(missing, repeated)
-        self._hold_back(name, missing, repeated)
-
-    def _hold_back(self, name: str, old: Sequence[Operation], new: Sequence[Operation]) -> None:
-        """Note that `new` has replaced `old`. The members may get it only after it is saved."""
-        tracked = self._track(name)
-        tracked.never_sent.difference_update(map(Operation.hash, old))
-        tracked.never_sent.update(map(Operation.hash, new))
-        tracked.is_held_back = True
+        elif needs_repair:
+            self.sender.repair(name, self.outbox(name).unsafe())
 
     def _release(self, name: str) -> None:
         """Begin to send the edits that were held back, if we can."""
-        tracked = self._track(name)
-        if not tracked.is_held_back or self._is_draft(name) or not self.members.connected():
+        tracked = self.copies.track(name)
+        if not tracked.is_held_back or self.copies.is_draft(name) or not self.members.connected():
             return
-        if self._file is not None:
-            self._file.note_waiting(tracked.never_sent & _hashes(tracked.outbox.unsafe()))
-        tracked.never_sent.clear()
-        # If the file went on saying "never sent", a later run could count an increment twice.
-        if self._file is not None and not self._file.save():
+        if not self.copies.release(name):
             tracked.is_behind = True
             return
-        tracked.is_held_back = False
-        tracked.can_merge.clear()
         for member in self.members.connected():
             self._begin_sync(member, name)
         self.sender.send(name, tracked.outbox.unsafe())
 
-    def _beyond_gaps(self, name: str) -> list[Operation]:
-        """The edits in the outbox that the copy lacks, because a predecessor is missing."""
-        return list(filterfalse(self.store.find(name).has, self.outbox(name).unsafe()))
-
     def _close_gaps(self, name: str) -> None:
         """Once the members have sent all that they have, go on without the lost edits."""
         is_in_sync = len(list(self.members_in_sync(name))) >= self.sync_quorum
-        if not is_in_sync or not self._may_send(name) or name in self.edits:
-            return
-        self._track(name).has_gaps = False
-        document = self.store.find(name)
-        unsafe = self.outbox(name).unsafe()
-        for operation in self._beyond_gaps(name):
-            document.receive(operation)
-        document.drop_held()
-        self._move(name, self._beyond_gaps(name))
-        self._rewrite(name, unsafe)
-        self._release(name)
-
-    def _rewrite(self, name: str, unsafe_before: Sequence[Operation] = ()) -> None:
-        """Save the whole document again, with its outbox."""
-        if self._file is not None:
-            tracked = self._track(name)
-            dump = self.store.find(name).to_dump()
-            operations = (*dump.operations, *self._beyond_gaps(name))
-            self._file.rewrite(msgspec.structs.replace(dump, operations=operations))
-            self._file.note_done(_hashes(unsafe_before))
-            waiting = _hashes(tracked.outbox.unsafe())
-            self._file.note_waiting(waiting - tracked.never_sent)
-            self._file.note_waiting(waiting & tracked.never_sent, is_never_sent=True)
-        self._changed(name)
-
-    def _save_everything(self) -> None:
-        for name in list(self.store.names()):
-            self._rewrite(name)
-
-    def _voters(self) -> Voters:
-        record = self._hooks.checker.records.current
-        keys = [member.identity for member in record.members]
-        return Voters(record.epoch, scope_of(self._hooks.genesis, record), keys, record.trust)
+        if is_in_sync and self.copies.may_send(name) and name not in self.edits:
+            self.copies.close_gaps(name)
+            self._changed(name)
+            self._release(name)
 
     def _on_change(self, member: int, up: bool) -> None:
         if not up:
@@ -1011,13 +697,13 @@ class Synchronizer:
             self._wakeup.set()
         for name in names:
             self._begin_sync(member, name)
-            if self._tracked[name].is_held_back:
+            if self.copies.tracked[name].is_held_back:
                 self._ask_log(name)
             else:
                 self.sender.request_receipts(name, self.outbox(name).unsafe(), member)
 
     def _begin_sync(self, member: int, name: str) -> None:
-        if not self._is_paused(name):
+        if not self.copies.is_paused(name):
             self.members.send(member, encode_gossip(Open(name)))
             self.exchanges.begin(member, name)
 
@@ -1050,7 +736,7 @@ class Synchronizer:
 
     def _on_heads(self, member: int, message: Heads) -> None:
         for name in self.exchanges.behind(message):
-            if name in self._open and self._may_send(name):
+            if name in self._open and self.copies.may_send(name):
                 self.source.note_ahead(member)
                 self.exchanges.begin(member, name)
 
@@ -1061,9 +747,9 @@ class Synchronizer:
         size_bytes = len(encode_gossip(message))
         tracked = self._find_open(name)
         # Drop documents that we never opened. Otherwise a member could fill our memory with them.
-        if tracked is None or self._is_paused(name):
+        if tracked is None or self.copies.is_paused(name):
             self.exchanges.dropped(member, size_bytes)
-            if tracked is not None and not self._is_draft(name):
+            if tracked is not None and not self.copies.is_draft(name):
                 self._note_summary(member, message)
             return
         document = self.store.find(name)
@@ -1077,7 +763,7 @@ class Synchronizer:
             message = msgspec.structs.replace(message, operations=())
         if not all(self._is_known(name, edit.author) for edit in message.operations):
             tracked.is_behind = True  # the author may be a device, which only the log can confirm
-        if self._authors.policy is not None:
+        if self.copies.authors.policy is not None:
             message = msgspec.structs.replace(message, operations=self._vouched(member, message))
         heard = self.exchanges.receive(member, message, size_bytes, now_ms())
         if heard.applied:
@@ -1091,11 +777,13 @@ class Synchronizer:
             self._hooks.heard_of(epoch)
 
     def _is_known(self, name: str, author: bytes) -> bool:
-        return bool(self._authors.name_of(author) or self._authors.device_of(name, author))
+        return bool(
+            self.copies.authors.name_of(author) or self.copies.authors.device_of(name, author)
+        )
 
     def _check_time(self, document: Document, tracked: TrackedDocument) -> None:
         newest = document.graph.links(len(document.graph) - 1)
-        ahead_ms = stamp_of(newest.dot) - _unix_ms()
+        ahead_ms = stamp_of(newest.dot) - unix_ms()
         if ahead_ms > AHEAD_MS_MAX and not tracked.has_warned_of_time:
             tracked.has_warned_of_time = True
             _clocks_log.warning(
@@ -1116,9 +804,9 @@ class Synchronizer:
         Without this filter, a hostile site could send us edits that all honest members refuse. Our
         own edits would build on those edits, and would never be confirmed.
         """
-        authors = self._authors
+        authors = self.copies.authors
         sender = self._hooks.checker.peers[member].identity
-        ours = self._own_site()
+        ours = self.copies.own_site()
         kept = []
         for operation in message.operations:
             site = authors.site_of_author(message.document, operation.author)
@@ -1146,9 +834,9 @@ class Synchronizer:
         self._changed(name)
 
     def _on_receipt(self, receipt: Receipt) -> None:
-        if receipt.document not in self._tracked:
+        if receipt.document not in self.copies.tracked:
             return
-        outbox = self._tracked[receipt.document].outbox
+        outbox = self.copies.tracked[receipt.document].outbox
         if receipt.epoch > outbox.voters.epoch:
             self._hooks.heard_of(receipt.epoch)
         elif outbox.receive(receipt):
@@ -1182,27 +870,10 @@ class Synchronizer:
             if time.monotonic() - checked_s > CHECK_S - TICK_S:
                 checked_s = time.monotonic()
                 self._sync_in_background()
-                self.sender.repeat_overdue(self._tracked)
-                for name in [name for name in self._open if self._tracked[name].has_gaps]:
+                self.sender.repeat_overdue(self.copies.tracked)
+                for name in [name for name in self._open if self.copies.tracked[name].has_gaps]:
                     self._close_gaps(name)
-                if any(tracked.is_behind for tracked in self._tracked.values()):
+                if any(tracked.is_behind for tracked in self.copies.tracked.values()):
                     self._wakeup.set()
             if self._file is not None:
                 await self._file.save_queued()
-
-
-def _with_new_session(rules: Rules) -> Rules:
-    return replace(rules, session=_new_session())
-
-
-def _new_session() -> int:
-    return secrets.randbelow(STAMP_MAX)
-
-
-def _hashes(operations: Iterable[Operation]) -> set[bytes]:
-    return set(map(Operation.hash, operations))
-
-
-def _unix_ms() -> int:
-    """The timestamp for a new edit. crdt/coverage.py explains how timestamps are used."""
-    return min(time.time_ns() // 1_000_000, STAMP_MAX // 2)
