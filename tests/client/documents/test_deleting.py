@@ -16,13 +16,15 @@ from dwcp.documents._sync import synchronizer
 from dwcp.driver.driver import driver_of
 from dwcp_maintenance.backups.sources import Sources
 from dwcp_protocol.messages.documents.names import DocumentCreateRequest
+from dwcp_protocol.messages.operations import DocumentRequest
 from dwcp_protocol.trusted_history import TrustedHistory
 from dwcp_replica.api.document_access import ClientAccess
+from dwcp_replica.node.documents import document_thread
 from dwcp_replica.node.documents.member_documents import MemberDocuments
 from dwcp_runtime.documents.errors import DocumentFileFull
 from dwcp_runtime.files.client_directory import GENESIS_FILE
 from support.backups.history import rows
-from support.client.documents import cluster, shows, typed
+from support.client.documents import cluster, shows, typed, until_handled
 from support.client.inside import synchronizer_of
 from support.replica.backups import from_backup
 from support.wait import until
@@ -102,7 +104,9 @@ async def test_no_copy_brings_a_deleted_document_back(tmp_path: Path) -> None:
                 what="new",
                 timeout_s=30,
             )
-            assert await service.submit("notes", old) == []
+            service.deliver(DocumentRequest("notes", tuple(map(msgspec.msgpack.encode, old))))
+            await until_handled(service, document_thread._LOG)
+            assert service.member.store.find("notes").view() == {"body": "new"}
 
         await here.restart()
         async with here.client(1, folder) as laptop:

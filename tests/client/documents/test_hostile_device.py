@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import suppress
+import math
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +22,9 @@ from dwcp_replica.api.document_access import DeviceAccess
 from dwcp_replica.documents.quotas import REMOVALS, Quotas
 from dwcp_replica.node.documents.document_thread import DocumentThread
 from dwcp_runtime.identity import Ed25519Signer, Ed25519Verifier
+from support.client.documents import until_handled
 from support.client.fleet import Fleet, count, fleet
+from support.replica.harness import QUICK
 from support.wait import until
 
 pytestmark = [pytest.mark.timeout(120), pytest.mark.slow]
@@ -30,6 +33,8 @@ LIAR = 3
 REFUSAL_MS = 3000
 THIEF = "pump-1"
 VICTIM = "pump-10"
+VALUE_BYTES = 10_000
+SMALL_QUOTA = replace(QUICK, quota_bytes=16 * 2**20)
 
 
 def forged(devices: Fleet, name: str, key: Ed25519Signer, *values: str) -> Document:
@@ -47,27 +52,21 @@ def forged(devices: Fleet, name: str, key: Ed25519Signer, *values: str) -> Docum
     return copy
 
 
-def pass_on(devices: Fleet, copy: Document, *operations: Operation) -> None:
+async def pass_on(devices: Fleet, copy: Document, *operations: Operation) -> None:
     """Let the lying member send edits to all others."""
     for operation in operations:
         message = replace(generate(copy, SyncState()), operations=(operation,))
         for number, member in devices.here.documents().items():
             if number != LIAR:
                 member.receive(LIAR, message, len(encode_gossip(message)))
+                await until_handled(member, LIAR)
 
 
 async def is_accepted(devices: Fleet, name: str, key: Ed25519Signer) -> bool:
     copy = forged(devices, name, key, "mine")
     *_, edit = copy.operations()
-    own = forged(devices, f"reported/{THIEF}", devices.keys[THIEF], "marker")
-    *_, marker = own.operations()
-    pass_on(devices, copy, edit)
-    pass_on(devices, own, marker)  # a member handles another's messages in order
+    await pass_on(devices, copy, edit)
     honest = devices.members()[:LIAR]
-    await until(
-        lambda: all(member.store.find(own.name).has(marker) for member in devices.members()),
-        what="the members have handled both",
-    )
     return any(member.store.find(name).has(edit) for member in honest)
 
 
@@ -78,9 +77,8 @@ async def reads(devices: Fleet, identity: str, name: str) -> bool:
         return bool(device.doc(name).view())
 
 
-async def harm_done(path: Path) -> set[str]:
-    harm = set()
-    async with fleet(path, THIEF, VICTIM, "spare") as devices:
+async def harms_done(path: Path) -> AsyncGenerator[str, None]:
+    async with fleet(path, THIEF, VICTIM, "spare", settings=SMALL_QUOTA) as devices:
         wanted = devices.admin.doc("wanted")
         count(wanted)
         await wanted.safe()
@@ -92,22 +90,24 @@ async def harm_done(path: Path) -> set[str]:
         )
         stolen_key = devices.keys[THIEF]
         if await is_accepted(devices, f"reported/{VICTIM}", Ed25519Signer.generate()):
-            harm.add("an unknown key writes")
+            yield "an unknown key writes"
         for name in (f"reported/{VICTIM}", "wanted"):
             if await is_accepted(devices, name, stolen_key):
-                harm.add("writes another's document")
+                yield "writes another's document"
         if await reads(devices, THIEF, f"reported/{VICTIM}"):
-            harm.add("reads another's document")
+            yield "reads another's document"
         devices.write_directory("spare", stolen_key)
         if await reads(devices, "spare", "wanted"):
-            harm.add("takes another's name")
+            yield "takes another's name"
 
         quotas = devices.members()[0].quotas
-        flood = forged(devices, f"reported/{THIEF}", stolen_key, *["x" * 100_000] * 50)
-        pass_on(devices, flood, *flood.operations())
+        limit_bytes = quotas.member_count * REMOVALS * quotas.part_bytes
+        values = ["x" * VALUE_BYTES] * math.ceil(limit_bytes / VALUE_BYTES)
+        flood = forged(devices, f"reported/{THIEF}", stolen_key, *values)
+        await pass_on(devices, flood, *flood.operations())
         await devices.report(VICTIM)
-        if devices.copies(THIEF)[0].size_bytes > quotas.member_count * REMOVALS * quotas.part_bytes:
-            harm.add("exceeds its part")
+        if devices.copies(THIEF)[0].size_bytes > limit_bytes:
+            yield "exceeds its part"
 
         async with devices.device(THIEF, documents_dir=None) as thief:
             orders = thief.doc("wanted")
@@ -125,12 +125,11 @@ async def harm_done(path: Path) -> set[str]:
             with suppress(errors.DWCPError):
                 await orders.synced(REFUSAL_MS)
             if orders.view() == wanted.view():
-                harm.add("reads after its revocation")
-    return harm
+                yield "reads after its revocation"
 
 
 async def test_a_stolen_device_and_a_liar_harm_nobody_else(tmp_path: Path) -> None:
-    assert await harm_done(tmp_path) == set()
+    assert [harm async for harm in harms_done(tmp_path)] == []
 
 
 def ignore_the_authors_key(patch: pytest.MonkeyPatch) -> None:
@@ -187,4 +186,8 @@ async def test_a_planted_bug_is_caught(
     harm: str,
 ) -> None:
     plant(monkeypatch)
-    assert harm in await harm_done(tmp_path)
+    async with aclosing(harms_done(tmp_path)) as harms:
+        async for done in harms:
+            if done == harm:
+                return
+    pytest.fail("the attack did not find the planted bug")

@@ -4,8 +4,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Hashable
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 
 from dwcp.client import Client
@@ -15,6 +16,7 @@ from dwcp_protocol.crdt import Document, Operation
 from dwcp_protocol.messages.documents.names import DocumentCreateRequest
 from dwcp_protocol.messages.records import EpochRecord, Mode, ModePolicy, Protocol, Settings
 from dwcp_replica.limits import NodeLimits
+from dwcp_replica.node.documents.document_thread import DocumentThread
 from dwcp_runtime.identity import Ed25519Signer
 from support.crdt.people import signers
 from support.replica.harness import QUICK, Tasks
@@ -112,3 +114,8 @@ def write(doc: Document, text: str, person: int = 0) -> Operation:
         edit.insert("body", 0, text)
     assert edit.operation is not None
     return edit.operation
+
+
+async def until_handled(member: DocumentThread, sender: Hashable) -> None:
+    """Wait until a member has handled what it has received from this sender."""
+    await member._run_in_turn(sender, partial(asyncio.sleep, 0))
