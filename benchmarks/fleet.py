@@ -213,9 +213,11 @@ class Observer:
         half = len(self.minutes) // 2
         middle = self.minutes[half - 1]
         last = self.minutes[-1]
-        growth = last[MEMORY] / middle[MEMORY] - 1
+        # The last minute would flatter us, because the devices begin to stop.
+        peak_bytes = max(minute[MEMORY] for minute in self.minutes[half:])
+        growth = peak_bytes / middle[MEMORY] - 1
         devices = self._plan.devices
-        device_kib = (last[MEMORY] - self.idle[MEMORY]) / 1024 / devices
+        device_kib = (peak_bytes - self.idle[MEMORY]) / 1024 / devices
         cores = (last[CPU] - middle[CPU]) / (60 * (len(self.minutes) - half))
         say(f"- A member's memory has grown by {growth:.1%} in the second half")
         say(f"- A member uses {cores:.2f} cores, and {device_kib:.0f} KiB for each device")
@@ -313,7 +315,7 @@ def start_cluster(local: Local, root: Path, devices: int) -> None:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--devices", type=int, default=1000)
+    parser.add_argument("--devices", type=int, default=1200)
     parser.add_argument("--minutes", type=float, default=60)
     parser.add_argument("--round-trip-ms", type=float, default=120)
     parser.add_argument("--write", action="store_true", help="put the figures into the page")
