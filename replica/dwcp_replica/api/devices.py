@@ -28,6 +28,8 @@ VISIT_TICKS: Final = 60
 FRAME_S: Final = 100e-6
 BYTE_S: Final = 20e-9
 """The estimated time of the main loop for each frame, and for each byte."""
+UNTIMED_BYTES_MAX: Final = 1024
+"""A frame up to this size costs only the estimate. Timing it would take longer than checking it."""
 HANDSHAKE_S: Final = 0.01
 SHARE_OF_TIME: Final = 0.05
 BURST_S: Final = 0.25

@@ -46,7 +46,7 @@ from dwcp_protocol.messages.documents.gossip import (
 from dwcp_protocol.messages.documents.operations import SyncMessage
 from dwcp_replica.api.connect import ClientSockets, serve_frames
 from dwcp_replica.api.connection_limit import ConnectionLimit
-from dwcp_replica.api.devices import ConnectedDevices
+from dwcp_replica.api.devices import UNTIMED_BYTES_MAX, ConnectedDevices
 from dwcp_replica.api.document_access import ClientAccess, DeviceAccess, DocumentAccess
 from dwcp_replica.api.host import (
     ClientService,
@@ -299,6 +299,9 @@ class DocumentsHandler:
 
         async def read(take: Callable[[bytes], None]) -> None:
             def on_frame(frame: bytes) -> Awaitable[None] | None:
+                if len(frame) <= UNTIMED_BYTES_MAX:
+                    take(frame)
+                    return self._devices.pause(name, 0)
                 began_s = time.thread_time()
                 take(frame)
                 return self._devices.pause(name, time.thread_time() - began_s)

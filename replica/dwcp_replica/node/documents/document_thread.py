@@ -520,24 +520,30 @@ class DocumentThread:
         while True:
             self._queued.clear()
             began_s = time.thread_time()
-            while (taken := self.queue.take()) is not None:
-                owner, job = taken
-                self._run_turn(owner, job)
+            while spent_s := self._run_turn():
                 await asyncio.sleep(0)  # let the jobs' new tasks run, so that we time them too
                 ended_s = time.thread_time()
-                self.queue.charge(owner, ended_s - began_s)
+                busy_share = (ended_s - began_s) / (sum(spent_s.values()) or 1)
+                for owner, own_s in spent_s.items():
+                    self.queue.charge(owner, own_s * busy_share)
                 began_s = ended_s
             if len(self._clients) >= GATHER_CLIENTS_MIN:
                 await asyncio.sleep(min(GATHER_S_MAX, GATHER_S_PER_CLIENT * len(self._clients)))
             await self._queued.wait()
 
-    def _run_turn(self, owner: Hashable, first: Job) -> None:
+    def _run_turn(self) -> dict[Hashable, float]:
+        """Run jobs for up to TURN_S. Returns how long each owner's jobs took."""
         # `thread_time` is a system call, during which a busy kernel often switches to another task.
-        end_s = time.monotonic() + TURN_S
-        job: Job | None = first
-        while job is not None:
+        spent_s: dict[Hashable, float] = {}
+        now_s = time.monotonic()
+        end_s = now_s + TURN_S
+        while now_s < end_s and (taken := self.queue.take()) is not None:
+            owner, job = taken
+            began_s = now_s
             self._supervisor.guard("documents", job)()
-            job = self.queue.take_from(owner) if time.monotonic() < end_s else None
+            now_s = time.monotonic()
+            spent_s[owner] = spent_s.get(owner, 0) + now_s - began_s
+        return spent_s
 
     async def _agreed(self, names: Collection[str] | None = None) -> FrontierVotes | None:
         """Call `_read_agreed` on the main loop, which owns the key-value store."""

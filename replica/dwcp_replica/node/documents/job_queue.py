@@ -20,7 +20,7 @@ from dwcp_protocol.limits import FairQueue
 JOB_BYTES: Final = 256
 """The approximate memory overhead of a job, which is added to the size of its message."""
 TURN_S: Final = 0.03
-"""An owner's jobs run in a row for this long, so that they share disk syncs and wake-ups."""
+"""Jobs run in a row for this long, so that they share disk syncs and wake-ups."""
 
 Job = Callable[[], None]
 
@@ -56,14 +56,6 @@ class JobQueue:
         """Remove the next job and return it with its owner, or None if there is none."""
         with self._lock:
             return self._pop() if self._jobs else None
-
-    def take_from(self, owner: Hashable) -> Job | None:
-        """Remove and return the next job, if it belongs to this owner."""
-        with self._lock:
-            if not self._jobs or self._jobs.peek()[0] != owner:
-                return None
-            _, job = self._pop()
-        return job
 
     def _pop(self) -> tuple[Hashable, Job]:
         owner, (job, size_bytes, fleet) = self._jobs.pop(0)
