@@ -121,6 +121,37 @@ async def test_a_client_is_not_synced_after_a_failed_download_of_the_image(
         assert notes.document.compactions
 
 
+@pytest.mark.slow
+@pytest.mark.usefixtures("patient_clients")
+async def test_a_reader_asks_for_many_images_in_one_round_trip(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    names = [f"reported/{number}" for number in range(20)]
+    all_asked = asyncio.Event()
+    asked = set()
+
+    async with cluster(tmp_path, limits=frequent_checks()) as here, here.client(0) as ann:
+        await ann.set_document_settings(DocumentSettings((), 1))
+        docs = [ann.doc(name) for name in names]
+        for doc in docs:
+            typed(doc, "text")
+        await until(lambda: all(doc.document.compactions for doc in docs), what="the compactions")
+        async with here.client(1) as reader:
+            fetcher = synchronizer_of(reader.doc("other"))._fetcher
+            obtain = fetcher.obtain
+
+            async def obtain_together(sources: Any, document: Document, frontier: Frontier) -> Any:
+                asked.add(document.name)
+                if len(asked) == len(names):
+                    all_asked.set()
+                await all_asked.wait()
+                return await obtain(sources, document, frontier)
+
+            monkeypatch.setattr(fetcher, "obtain", obtain_together)
+            await asyncio.gather(*(reader.doc(name).synced() for name in names))
+            assert all(reader.doc(name).view() == {"body": "text"} for name in names)
+
+
 @pytest.mark.usefixtures("patient_clients")
 async def test_offline_edits_below_the_frontier_merge_once(tmp_path: Path) -> None:
     """Bob edits an old version offline, and reconnects after that version was deleted."""
