@@ -73,15 +73,15 @@ def enroll(words: tuple[str, ...], *, root: Path, source: Path, timeout_s: float
     You can repeat the command, for example to write new files after a recovery.
     """
     wanted = [_parse(word) for word in dict.fromkeys(words)]
-    if len({one.name for one in wanted}) < len(wanted):
+    if len({asked.name for asked in wanted}) < len(wanted):
         raise click.UsageError("a device is named twice, with different keys: name it once")
 
     async def run(client: Client) -> tuple[list[Device], EpochRecord, bytes]:
         await client.enroll_devices({})  # check the client's rights before we write any key
         before = {known.name: known for known in await client.list_devices()}
-        for one in wanted:
-            _check(one, root / one.name, before.get(one.name))
-        keys = {one.name: one.key or _key_in(root / one.name) for one in wanted}
+        for asked in wanted:
+            _check(asked, root / asked.name, before.get(asked.name))
+        keys = {asked.name: asked.key or _key_in(root / asked.name) for asked in wanted}
         new = await client.enroll_devices(keys)
         return new, client.record, client.public_key
 
@@ -93,11 +93,11 @@ def enroll(words: tuple[str, ...], *, root: Path, source: Path, timeout_s: float
             f"{source} has no public address, so devices elsewhere cannot connect: set "
             "spec.public.address, export this client again, and repeat this command"
         )
-    for one in wanted:
-        directory = root / one.name
+    for asked in wanted:
+        directory = root / asked.name
         directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         write_cluster_files(directory, files)
-        name = DeviceName(one.name, client_name)
+        name = DeviceName(asked.name, client_name)
         replace_file(directory / DEVICE_FILE, msgspec.json.encode(name), mode=PUBLIC)
     known_count = len(wanted) - len(new)
     text = f"enrolled: {len(new)}, enrolled before: {known_count}. Their files are in {root}."
@@ -110,15 +110,15 @@ def enroll(words: tuple[str, ...], *, root: Path, source: Path, timeout_s: float
 def list_(prefix: str, *, source: Path, timeout_s: float) -> None:
     """List the devices that you may revoke, and when each was last seen, to within five minutes."""
     devices = with_client(source, timeout_s, lambda client: client.list_devices(prefix))
-    objects = [{**msgspec.structs.asdict(one), "key": one.key.hex()} for one in devices]
+    objects = [{**msgspec.structs.asdict(listed), "key": listed.key.hex()} for listed in devices]
     rows = [
         (
-            one.name,
-            one.client,
-            time_text(one.enrolled_ms),
-            time_text(one.seen_ms) if one.seen_ms else "never",
+            listed.name,
+            listed.client,
+            time_text(listed.enrolled_ms),
+            time_text(listed.seen_ms) if listed.seen_ms else "never",
         )
-        for one in devices
+        for listed in devices
     ]
     with until_the_reader_leaves():
         show(objects, table(("name", "client", "enrolled", "last seen"), rows))

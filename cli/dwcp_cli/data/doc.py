@@ -159,7 +159,9 @@ def delete(
         names = await _names(client, name, timeout_s)
         for start in range(0, len(names), DELETED_AT_ONCE):
             batch = names[start : start + DELETED_AT_ONCE]
-            deletions = (client.delete_document(one, timeout_ms=timeout_ms) for one in batch)
+            deletions = (
+                client.delete_document(document, timeout_ms=timeout_ms) for document in batch
+            )
             count += sum(await asyncio.gather(*deletions))
         show({"status": "deleted", "count": count}, f"deleted {count}")
 

@@ -26,8 +26,7 @@ import math
 import os
 import secrets
 import ssl
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from functools import partial
 from importlib import import_module
 from pathlib import Path
@@ -49,7 +48,6 @@ from dwcp._session.outcomes import (
     Declined,
     Shed,
     TicketOutcome,
-    TicketProgress,
     Unknown,
     Waiter,
 )
@@ -63,7 +61,9 @@ from dwcp.driver.client_key import ClientKey, DeviceKey
 from dwcp.driver.lazy_documents import LazyDocuments
 from dwcp.driver.learned_records import save_new_members
 from dwcp.driver.lifecycle import Lifecycle
+from dwcp.driver.member_access import MemberAccess
 from dwcp.driver.member_search import MemberSearch
+from dwcp.driver.problems import describe_device_problem, describe_timeout
 from dwcp.driver.recovery_signs import RecoverySigns, is_cut_off, meets_only_strangers
 from dwcp.driver.subscription import Subscription, Subscriptions
 from dwcp.kv import rights
@@ -76,34 +76,26 @@ from dwcp_protocol.messages.documents.names import DocumentDeleteRequest, Docume
 from dwcp_protocol.messages.envelope import BusyReply, Envelope, Rejected
 from dwcp_protocol.messages.epoch_chain import CertifiedRecord, RecordChain
 from dwcp_protocol.messages.hello import (
-    ClientHello,
     EpochNotice,
     GatewayNotice,
-    ServerHello,
-    client_hello,
 )
 from dwcp_protocol.messages.operations import Failure, Operation, StatusRequest, StatusResponse
 from dwcp_protocol.messages.query import Query
-from dwcp_protocol.messages.records import EpochRecord, Member
+from dwcp_protocol.messages.records import EpochRecord
 from dwcp_protocol.messages.rights import ALL_RIGHTS, intersection
 from dwcp_protocol.messages.shared_replies import SharedReplies
 from dwcp_protocol.messages.sites import rights_in
 from dwcp_protocol.messages.watch import Filter, Page, Pull, watched
 from dwcp_runtime import tracing
 from dwcp_runtime.files.client_directory import (
-    ADDRESS_FILE,
     OUTDATED_FILES_ADVICE,
     DeviceName,
     KeySource,
     advice_if_cut_off,
 )
 from dwcp_runtime.identity import Ed25519Signer, Ed25519Verifier
-from dwcp_runtime.net.public_address import url_of
-from dwcp_runtime.tls.trust import pinned
 
 if TYPE_CHECKING:  # loaded when a program uses them: most never do
-    import aiohttp
-
     from dwcp.documents._sync.hooks import Hooks
     from dwcp.documents.doc import Doc
     from dwcp.documents.prefix_watch import DocumentChange
@@ -124,45 +116,6 @@ _log = logging.getLogger("dwcp")
 class _HasDriver(Protocol):
     @property
     def _driver(self) -> Driver: ...
-
-
-class _MemberAccess:
-    """Authenticates the client to the members, and the members to the client."""
-
-    def __init__(
-        self,
-        genesis_hash: bytes,
-        key: ClientKey,
-        authority: ssl.SSLContext | None,
-        public_address: str | None,
-    ) -> None:
-        self.public_address = public_address
-        self.authority = authority
-        self._genesis_hash = genesis_hash
-        self._key = key
-
-    def sign_hello(self, hello: ServerHello) -> ClientHello:
-        """Answer a member's greeting with the client's current key."""
-        return client_hello(self._genesis_hash, self._key.signer, hello)
-
-    def url_of(self, member: Member) -> str:
-        """The URL at which this client reaches a member."""
-        return url_of(member, self.public_address)
-
-    def trust(self, member: Member) -> aiohttp.Fingerprint | ssl.SSLContext:
-        """Return what verifies a member's TLS certificate: the CA, or else a known fingerprint."""
-        return self.authority or pinned(member)
-
-    async def records_of(self, member: Member, epoch: int) -> tuple[CertifiedRecord, ...]:
-        """Ask a member for the records newer than `epoch`. Returns `()` if the request fails."""
-        from dwcp_runtime.net.http import http_session
-        from dwcp_runtime.net.member_client import MemberClient, MemberError
-
-        with suppress(MemberError):
-            async with http_session() as http:
-                client = MemberClient(http, member.name, self.url_of(member), self.trust(member))
-                return await client.records(epoch)
-        return ()
 
 
 class Driver:
@@ -201,7 +154,6 @@ class Driver:
         `close` calls each function, and waits for the cluster's answers.
         """
         self.status_advice = "Check `dwcp status`"
-        self.genesis = genesis
         self._deadline_ms = deadline_ms
         verifier = Ed25519Verifier()
         seed = secrets.token_bytes(SEED_BYTES)
@@ -213,7 +165,7 @@ class Driver:
         if self.key.refusal is not None:
             raise errors.BadCluster(str(self.key.refusal))
         self._lifecycle = Lifecycle(self._fail_all)
-        self._access = _MemberAccess(genesis.hash(), self.key, authority, public_address)
+        self._access = MemberAccess(genesis.hash(), self.key, authority, public_address)
         checker = self._core.checker
         self._follower = EpochFollower(checker, self._access.records_of, self._learn)
         self._confirmations = Confirmations(checker)
@@ -221,7 +173,6 @@ class Driver:
         self._usable = frozenset[int]()
         self._signs = RecoverySigns(genesis, self.key.directory)
         self._search = MemberSearch(checker, public_address, self._is_cut_off, self._learn)
-        self._needs_search = bool(public_address or device or genesis.has_sites)
         self._connections = MemberConnections(
             checker, self._connection, self._lifecycle.start_task, self._access.url_of
         )
@@ -275,7 +226,7 @@ class Driver:
             self._lifecycle.start_task(self._follower.run(), "dwcp-epochs")
             self._lifecycle.start_task(self._probe.run(), "dwcp-history")
             self._lifecycle.start_task(self._lies.run(), "dwcp-doubts")
-            if self._needs_search:
+            if self._access.public_address or self.device or self.genesis.has_sites:
                 self._lifecycle.start_task(self._search.run(), "dwcp-search")
             self._follow_key()
             self._follow_members()
@@ -291,7 +242,8 @@ class Driver:
 
     def _is_cut_off(self) -> bool:
         connections = self._main_connections()
-        return is_cut_off(connections) and not any(one.is_refused for one in connections)
+        is_refused = any(connection.is_refused for connection in connections)
+        return is_cut_off(connections) and not is_refused
 
     def check_not_device(self) -> None:
         """Raise errors.Refused if this is a device."""
@@ -379,17 +331,10 @@ class Driver:
             return OUTDATED_FILES_ADVICE
         if self.device is None:
             return self.key.problem()
-        if sum(connection.is_refused for connection in connections) > self._core.checker.faulty_max:
-            return (
-                f"the device {self.device.name} was revoked, or is not enrolled with this key: "
-                "see `dwcp device list`"
-            )
-        if is_cut_off(connections):
-            problem = f"no member is connected: {connections[0].url}: {connections[0].problem}"
-            if self._access.public_address or self.record.has_sites:
-                return problem
-            return f"{problem}. The device's directory has no file {ADDRESS_FILE}"
-        return ""
+        has_address = bool(self._access.public_address) or self.record.has_sites
+        return describe_device_problem(
+            self.device.name, connections, self._core.checker.faulty_max, has_address=has_address
+        )
 
     def _hooks(self) -> Hooks:
         """Collect the parts of this client that the document synchronizer uses."""
@@ -558,6 +503,11 @@ class Driver:
         return self.key.signer.public_key
 
     @property
+    def genesis(self) -> EpochRecord:
+        """The cluster's first epoch record."""
+        return self.chain.genesis
+
+    @property
     def record(self) -> EpochRecord:
         """The newest verified epoch record. It names the current members and clients."""
         return self._core.checker.records.current
@@ -648,7 +598,7 @@ class Driver:
         """Fail a call with an error that says what is missing and what to check."""
         connections = self._connections.running()
         call = self._core.progress(ticket)
-        progress = _describe_timeout(self._core.checker.peers, call, connections, deadline_ms)
+        progress = describe_timeout(self._core.checker.peers, call, connections, deadline_ms)
         if self.key.is_rotated:  # the members are not the problem
             progress = f"no answer within {deadline_ms / 1000:g} s"
         elif missing := self._confirmations.missing:
@@ -927,30 +877,3 @@ class Driver:
 def driver_of(client: _HasDriver) -> Driver:
     """Return a client's driver. This is for DWCP's own programs, and not for applications."""
     return client._driver
-
-
-def _describe_timeout(
-    peers: Sequence[Member],
-    progress: TicketProgress,
-    connections: Iterable[Connection[Incoming]],
-    deadline_ms: int,
-) -> str:
-    """Describe a request's progress, with the names of the members."""
-    parts = [f"no answer within {deadline_ms / 1000:g} s"]
-    if progress.sent:
-        parts.append(f"{progress.matching} of the {progress.needed} matching replies needed")
-    for word, members in (
-        ("answered", progress.heard),
-        ("busy", progress.busy),
-        ("rejected by", progress.rejected),
-    ):
-        if members:
-            parts.append(f"{word}: {', '.join(peers[member].name for member in sorted(members))}")
-    down = [
-        f"{peers[connection.member].name} ({connection.problem})"
-        for connection in connections
-        if not connection.up
-    ]
-    if down:
-        parts.append(f"not connected: {', '.join(down)}")
-    return "; ".join(parts)
