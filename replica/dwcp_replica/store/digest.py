@@ -51,7 +51,7 @@ from dwcp_replica.consensus.state_ranges import (
     record_size,
 )
 
-HASH_EVERY: Final = 8192
+HASH_EVERY: Final = 4096
 """Changed records are hashed as soon as this many are waiting, so that a checkpoint has less to do.
 
 If a record changes several times while it waits, only its last value is hashed.
@@ -64,6 +64,8 @@ members would pause at the same time to hash several megabytes.
 """
 LARGE_HASHES_MAX: Final = 32_768
 """The maximum number of cached hashes of large records. They need about 10 MiB."""
+NEW_HASHES_MAX: Final = 65_536
+"""The maximum number of cached hashes of new records. They need about 8 MiB."""
 RANGE: Final = b"range/"
 LISTING: Final = b"listing/"
 """RANGE and LISTING are prefixes for the names of *nodes*. A node is a stored range or listing.
@@ -217,6 +219,12 @@ class RangeDigest:
         self._pending: defaultdict[int, _Pending] = defaultdict(_Pending)
         """Maps a range's position in `_ranges` to the changes in that range."""
         self._large_hashes = _LargeHashes()
+        self._new_hashes: dict[bytes, bytes] = {}
+        """The hashes of small records that were set since the last `rebalance`, by key.
+
+        After an import, a checkpoint splits the ranges of all new records. Hashing them again would
+        stop all requests for several times as long.
+        """
 
     # --- changes ---------------------------------------------------------------------------------
 
@@ -231,6 +239,7 @@ class RangeDigest:
             pending = self._pending[bisect_right(self._lows, key) - 1]
             unhashed[key] = pending
             if old is not None:
+                self._new_hashes.pop(key, None)
                 pending.removed.append(self._large_hashes.hash_of(key, old, forget=True))
                 pending.size_bytes -= record_size(key, old)
         for key, value in changes.items():
@@ -243,11 +252,14 @@ class RangeDigest:
         pending.size_bytes += record_size(key, value)
 
     def _hash_changes(self) -> None:
+        if len(self._new_hashes) > NEW_HASHES_MAX:
+            self._new_hashes.clear()
         for key in list(self._unhashed):
             value = self._get(key)
             pending = self._unhashed.pop(key)  # so that no key counts twice after a failed read
             if value is not None:
-                pending.added.append(record_hash(key, value))
+                hash_ = self._new_hashes[key] = record_hash(key, value)
+                pending.added.append(hash_)
                 pending.size_bytes += record_size(key, value)
 
     def flush(self) -> None:
@@ -309,6 +321,7 @@ class RangeDigest:
         ]
         for at in reversed(large):
             self._split(at)
+        self._new_hashes.clear()
         sizes = pairwise([range_.size_bytes for range_ in ranges])
         small = [at for at, (left, right) in enumerate(sizes) if left + right <= merged_size_max]
         for at in reversed(small):
@@ -367,7 +380,7 @@ class RangeDigest:
                 low = bound
                 start = len(hashes)
                 size_bytes = 0
-            hashes.append(self._large_hashes.hash_of(key, value))
+            hashes.append(self._new_hashes.get(key) or self._large_hashes.hash_of(key, value))
             previous = key
             size_bytes = size_bytes + more_bytes
         self._put(at, low, old.high, size_bytes, b"".join(sorted(hashes[start:])))
