@@ -47,7 +47,7 @@ class NodeLimits:
     pulls_max: int = 16_384
     page_bytes_max: int = 1024 * 1024
     page_events_max: int = 10_000
-    """How many events are scanned to answer one pull. The client pulls again for the rest."""
+    """How many events are scanned at most for one pull. The client pulls again for the rest."""
     read_wait_s_max: float = 1.0
     """A read is refused after waiting this long, because its client has probably given up."""
     read_slice_s_max: float = 0.01

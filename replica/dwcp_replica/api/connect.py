@@ -230,6 +230,7 @@ class _AnswerWriter:
         self._frames: list[tuple[bytes, Answer | None]] = []
         self._closing: asyncio.Task[None] | None = None
         self._queued_bytes = 0
+        self.round_trip_ms = socket.round_trip_ms
         self.hash_only = False
         self._withheld = WithheldReplies()
         self.channel = ClientChannel(lambda: None, lambda _count: on_overflow())
@@ -432,7 +433,7 @@ class ConnectHandler:
             case Query() as query:
                 service.ask(query, partial(answers.answer_query, query), client)
             case Pull() as pull:
-                service.watch(client, pull, answers.answer, answers.has_room)
+                service.watch(client, pull, answers.answer, answers.has_room, answers.round_trip_ms)
             case TraceNote() as note if self._on_trace is not None:
                 self._on_trace(client, note)
             case Accusation() as accusation:

@@ -107,6 +107,7 @@ class ClientService(Protocol):
         pull: Pull,
         answer: Callable[[Answer], None],
         has_room: Callable[[], bool],
+        round_trip_ms: int = 0,
     ) -> None:
         """Register a pull, and return at once.
 

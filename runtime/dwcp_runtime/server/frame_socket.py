@@ -64,6 +64,8 @@ class FrameSocket(asyncio.Protocol):
         self.transport = transport
         self.received_bytes = 0
         """The number of bytes that have arrived, including those of unfinished frames."""
+        self.round_trip_ms = 0
+        """How long `receive_hello` has waited. Unlike TCP's figure, this includes any proxy."""
         self.close_reason = ""
         """The reason that the other side gave for closing the connection."""
         self.on_held: Callable[[int], None] | None = None
@@ -162,6 +164,7 @@ class FrameSocket(asyncio.Protocol):
 
     async def receive_hello(self, timeout_s: float) -> bytes:
         """Wait for the first frame. Raises FrameError."""
+        began_s = self._loop.time()
         try:
             async with asyncio.timeout(timeout_s) as self._hello_timeout:
                 frame = await self._receive()
@@ -174,6 +177,7 @@ class FrameSocket(asyncio.Protocol):
             raise FrameError("hello-missing")
         if len(frame) > HELLO_BYTES_MAX:
             raise FrameError("hello-oversize")
+        self.round_trip_ms = int((self._loop.time() - began_s) * 1000)
         return frame
 
     async def serve(self, take: Callable[[bytes], Awaitable[None] | None]) -> None:

@@ -169,9 +169,10 @@ class LoopbackMember:
         pull: Pull,
         answer: Callable[[Answer], None],
         has_room: Callable[[], bool],
+        round_trip_ms: int = 0,
     ) -> None:
         if not self.deaf:
-            assert self.pulls.enter(client, pull, answer, has_room)
+            assert self.pulls.enter(client, pull, answer, has_room, round_trip_ms)
 
     def unwatch(self, answer: Callable[[Answer], None]) -> None:
         self.pulls.leave(answer)

@@ -258,11 +258,12 @@ class Admission:
         pull: Pull,
         answer: Callable[[Answer], None],
         has_room: Callable[[], bool],
+        round_trip_ms: int = 0,
     ) -> None:
         """Accept a pull, or refuse it if the client has too many watches."""
         if self._lacks_rights_of(client):
             answer(self._busy(pull.digest(), bytes(SIGNATURE_BYTES)))
-        elif not self.pulls.enter(client, pull, answer, has_room):
+        elif not self.pulls.enter(client, pull, answer, has_room, round_trip_ms):
             self._metrics.refused("watches", client)
             message = "too many watches: end some, watch a common prefix, or use a gateway"
             answer(self._rejected(pull.digest(), bytes(SIGNATURE_BYTES), TOO_MANY_WATCHES, message))

@@ -57,6 +57,10 @@ SLOT_BYTES: Final = 1024
 """There are `pulls_max` slots. A pull uses one slot, plus one per SLOT_BYTES of key length."""
 PAGE_BUDGET: Final = 20_000
 """The work limit for one page, in the units of store/meter.py. Large events use it up sooner."""
+NEAR_PAGE_EVENTS: Final = 300
+"""Pages are short, because each is one step for this member, and one for a gateway."""
+EVENTS_PER_MS: Final = 15
+"""A distant client gets longer pages. With one page per round trip, it must keep up with writes."""
 
 OnAnswer = Callable[[Answer], None]
 
@@ -72,6 +76,7 @@ class _WaitingPull:
     has_room: Callable[[], bool]
     since_s: float
     quiet: EventPosition
+    events_max: int
     queued_as: Owner | None = None
     """The pull's owner in `_queue`: a client or a group of clients. None if it is not queued."""
 
@@ -122,6 +127,7 @@ class PendingPulls:
         pull: Pull,
         answer: OnAnswer,
         has_room: Callable[[], bool] = lambda: True,
+        round_trip_ms: int = 0,
     ) -> bool:
         """Add a pull, replacing any older pull of the same watch.
 
@@ -138,8 +144,9 @@ class PendingPulls:
         room = shares_of(self._store.record).room(self._held, client, self._limits.pulls_max)
         if added > max(0, room):
             return False
+        events_max = max(NEAR_PAGE_EVENTS, EVENTS_PER_MS * round_trip_ms)
         waiting = _WaitingPull(
-            client, pull, request, answer, has_room, time.monotonic(), pull.after
+            client, pull, request, answer, has_room, time.monotonic(), pull.after, events_max
         )
         if old and _question(old.pull) == _question(pull):
             # Continue where the old pull stopped. Scanning the same events again could fail,
@@ -279,7 +286,7 @@ class PendingPulls:
             self._store.key_store.keys,
             pull,
             bytes_max=self._limits.page_bytes_max,
-            events_max=self._limits.page_events_max,
+            events_max=min(waiting.events_max, self._limits.page_events_max),
             quiet=waiting.quiet,
             budget=PAGE_BUDGET,
             newest=certain,

@@ -136,3 +136,17 @@ async def test_other_work_gets_time_after_an_expensive_page() -> None:
         pulls.enter(BOB.public_key, Pull(number, b"a", b"", (1, LAST)), expensive)
     await pulls.serve_due()
     assert order == ["page", "other"] * 2
+
+
+@pytest.mark.parametrize(("round_trip_ms", "event_count"), [(1, 300), (30, 450)])
+async def test_a_page_is_short_unless_its_client_is_far(
+    round_trip_ms: int, event_count: int
+) -> None:
+    driver = Driver()
+    driver.apply_one(envelope(driver.open(), 1, *[PutRequest(b"a")] * 1000))
+    pages = []
+    pulls = pending_pulls(driver.store)
+    pull = Pull(1, b"a", b"b", (1, LAST))
+    pulls.enter(BOB.public_key, pull, pages.append, round_trip_ms=round_trip_ms)
+    await pulls.serve_due()
+    assert [len(page.events) for page in pages] == [event_count]
