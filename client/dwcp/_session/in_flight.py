@@ -82,8 +82,10 @@ class InFlight(Struct):
     seen: Position
     """How much of the cluster's history the client had seen when it signed the envelope."""
     started_ms: int
+    is_bulk: bool
+    """True if the envelope is so heavy that later ones have to wait for it."""
     is_behind_bulk: bool
-    """True if a large envelope was in flight when this one was sent."""
+    """True if such an envelope was in flight when this one was sent."""
     resend_at_ms: int
     retries: int = 0
     sent_to: set[int] = field(default_factory=set)

@@ -1,11 +1,14 @@
 """Queues a client's calls until they are sent, and combines them into requests.
 
 The operations of one call form a `Group`, which is identified by its ticket. `fold` selects the
-groups for the next envelope. The *send window* limits how many bytes may be in flight.
+groups for the next envelope. The *send window* limits their weight in flight (messages/weight.py).
 
 A gateway serves many users through one client. There, the user who made a call is the call's owner.
-Each owner has its own waiting *line*, and the lines take turns. *Vital* calls, such as lease
-renewals, wait in separate lines, so that a backlog cannot make a lease expire.
+The owners take turns, and each of an owner's connections has its own waiting *line*. *Vital* calls,
+such as lease renewals, wait in separate lines, so that a backlog cannot make a lease expire.
+
+A turn in this queue is not enough for a quiet caller, because the window is waiting at the leader.
+So its calls leave at once, in a light request of their own, which the leader lets overtake.
 
 A long queue is useful during a short burst. But suppose that calls keep arriving faster than the
 cluster's members can execute them. Every call would then be sent just before its deadline, and be
@@ -17,8 +20,10 @@ immediately (docs/design/limits.md).
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import lru_cache
 from math import inf
 from typing import Final, TypeVar, get_args
 
@@ -27,9 +32,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dwcp._session.outcomes import Shed, TicketOutcome
+from dwcp._session.quiet_lines import Line, Party, QuietLines
 from dwcp._session.send_window import SendWindow
 from dwcp.errors import Busy, Refused, TooLarge
-from dwcp_protocol.limits import Allowance, FairQueue, Owner
+from dwcp_protocol.limits import Allowance, NestedFairQueue, Owner
 from dwcp_protocol.messages.accounts import AccountsGetRequest
 from dwcp_protocol.messages.codes import Code
 from dwcp_protocol.messages.constants import (
@@ -56,6 +62,7 @@ from dwcp_protocol.messages.operations import (
     nests_too_deep,
 )
 from dwcp_protocol.messages.reasons import Reason, sentence
+from dwcp_protocol.messages.weight import LIGHT_BYTES_MAX, REQUEST_BYTES_MAX, execution_bytes
 
 ENVELOPE_OVERHEAD_BYTES: Final = 256
 """An upper bound for the size of an envelope, not counting its operations.
@@ -67,11 +74,9 @@ WAIT_MS_MAX: Final = 500
 """If an overloaded owner's oldest call has waited longer than this, new calls are refused."""
 OVERLOAD_MS: Final = 2000
 """An owner stops being overloaded when none of its calls has been refused for this long."""
-SCAN_BYTES: Final = 1024
-"""The extra space that a range read takes in the send window.
-
-The request for a range is short, but expensive to execute.
-"""
+OVERTAKING_MAX: Final = 3
+"""How many requests of quiet callers may be in flight beside the window."""
+LINES_REMEMBERED_MAX: Final = 4096
 OVERLOADED: Final = "the cluster is overloaded, and this call was not executed: try again later"
 _PLAIN: Final = (PutRequest, RangeRequest, TxnRequest, LeaseKeepAliveRequest)
 _CHEAP: Final = (LeaseGrantRequest, LeaseKeepAliveRequest, AccountsGetRequest, StatusRequest)
@@ -88,12 +93,13 @@ class Limits(Struct, frozen=True):
     """The sizes of a client's queues, and its retry times. The defaults suit most programs.
 
     Attributes:
-        in_flight_max: How many envelopes (signed requests) may be in flight at the same time. One
-            extra envelope is allowed for lease renewals. The client sends fewer envelopes while
-            answers are slow.
+        in_flight_max: How many envelopes (signed requests) may be in flight at the same time. A
+            few extra ones are allowed for lease renewals, and for a gateway's quiet callers. The
+            client sends fewer envelopes while answers are slow. Reads use at most four.
         window: While envelope number N is unanswered, the client does not send envelope number
             N + `window`. At most 64, because members keep only 64 replies for each session.
         envelope_operations_max: How many operations from concurrent calls may share an envelope.
+            An envelope holds fewer if they are expensive, for example about 130 small puts.
         envelope_bytes_max: The same limit in encoded bytes. A larger call is sent alone.
         waiting_operations_max: How many operations may wait to be sent. Beyond this limit, new
             calls raise `Busy`.
@@ -111,7 +117,7 @@ class Limits(Struct, frozen=True):
             call is sent at once.
     """
 
-    in_flight_max: int = 4
+    in_flight_max: int = 16
     window: int = 48
     envelope_operations_max: int = 1024
     envelope_bytes_max: int = 512 * 1024
@@ -142,6 +148,12 @@ class Limits(Struct, frozen=True):
                 raise ValueError(f"Limits(): {name} must be {allowed}, not {value}")
 
 
+@lru_cache(LINES_REMEMBERED_MAX)
+def _line_of(owner: Owner | None, *, is_vital: bool) -> Line:
+    kind, name, connection = owner or ("", "", 0)
+    return Line(Party(kind, name, is_vital), connection)
+
+
 class Group(Struct):
     """The operations of one call. They are sent in order, in the same envelope.
 
@@ -165,10 +177,8 @@ class Group(Struct):
 
     That clock stops during an outage, so that an outage is not mistaken for overload.
     """
-    line: tuple[Owner | None, bool] = (None, False)
-    """The line in which the group waits, as (owner, is_vital)."""
+    line: Line = _line_of(None, is_vital=False)
     weight_bytes: int = 0
-    """How much of the send window the group takes."""
     due_ms: int = 0
     """The group may wait until this time to share an envelope with other calls.
 
@@ -183,7 +193,7 @@ class Group(Struct):
     @property
     def is_vital(self) -> bool:
         """True if the group was queued as a vital call."""
-        return self.line[1]
+        return self.line.party.is_vital
 
     def deferred(self, results: Sequence[Result]) -> Group | None:
         """Return a new group with only the deferred operations, or None if there are none."""
@@ -212,17 +222,17 @@ class OperationQueue:
         self.window = SendWindow()
         self.groups: dict[int, Group] = {}
         """The waiting groups by ticket. Only this class changes them."""
-        self._turns: FairQueue[tuple[Owner | None, bool], int] = FairQueue()
+        self._turns: NestedFairQueue[Party, int, int] = NestedFairQueue()
+        self._line_sizes: Counter[Line] = Counter()
+        """How many groups wait in each line that has any."""
+        self._quiet = QuietLines()
+        self._favored: dict[Line, None] = {}
+        """The waiting lines that are quiet or vital, in order of arrival."""
         self._overloaded: Allowance[Owner | None] = Allowance(1, 0, wait_ms_max=OVERLOAD_MS)
         self._operations = 0
         self._bytes = 0
         self._weight_bytes = 0
         self._now_ms = 0
-        self._overtaking = 0
-        """The key in `window.sent` of the latest extra request.
-
-        When the window is full, one extra request is allowed for vital calls.
-        """
         self._has_backlog = False
         """True if `fold` must pick the groups one by one, instead of taking the whole queue.
 
@@ -234,36 +244,40 @@ class OperationQueue:
     @property
     def may_send(self) -> bool:
         """True if `fold` can take at least one group now."""
-        if self._room_bytes():
-            return bool(self.groups)
-        return self._overtaking not in self.window.sent and self.has_vital
+        return bool(self.groups) and (self._room_bytes() > 0 or self.may_overtake)
+
+    @property
+    def may_overtake(self) -> bool:
+        """True if the next request is for quiet callers, and overtakes the requests in flight."""
+        return self._overtaking_line() is not None
 
     @property
     def has_vital(self) -> bool:
         """True if the queue contains a vital call, such as a lease renewal."""
-        return self._next(only_vital=True) is not None
+        return any(line.party.is_vital for line in self._favored)
 
     @property
     def load(self) -> tuple[float, int, int]:
         """The input for `RequestPacer`, as (waiting calls, requests in flight, `due_ms`).
 
-        The pacer delays a request to collect more calls. If the next request is already full, this
+        The pacer delays a request to collect more calls. If the next request must not wait, this
         property returns values that make the pacer send it at once.
         """
-        is_full = self._weight_bytes >= min(self._room_bytes(), self._limits.envelope_bytes_max)
-        return (inf, 0, 0) if is_full else (len(self.groups), len(self.window.sent), self.due_ms)
+        if self._is_crowded or self.may_overtake:
+            return inf, 0, 0
+        return len(self.groups), len(self.window.sent), self.due_ms
 
     def check_room(self, owner: Owner | None, now_ms: int) -> None:
         """Raise Busy if this owner's line is too long. Vital calls skip this check."""
         self._now_ms = max(self._now_ms, now_ms)
-        if (own := self._turns.lines.get((owner, False))) is None:
+        if not (own := self._turns.line(*_line_of(owner, is_vital=False))):
             return
         oldest = self.groups[own[0]]
         waited_ms = self._waited_ms(oldest)
         if self._overloaded.wait_ms(owner, self._now_ms):
             # Also limit the size of the line. A flood of calls could fill the queue before the
             # oldest call has waited for `WAIT_MS_MAX`.
-            share_bytes = self.window.size_bytes / len(self._turns.lines)
+            share_bytes = self.window.size_bytes / len(self._line_sizes)
             is_full = waited_ms > WAIT_MS_MAX or len(own) * oldest.weight_bytes > share_bytes
         else:
             is_full = waited_ms > WAIT_MS_MAX and 0 < oldest.timeout_ms < 2 * waited_ms
@@ -273,18 +287,16 @@ class OperationQueue:
 
     def add(self, group: Group) -> None:
         """Append a group. Raises Busy if its owner is overloaded, or the queue is full."""
-        lines = self._turns.lines
         limits = self._limits
         is_vital = len(group.operations) == 1 and type(group.operations[0]) in _VITAL
-        is_scan = bool(getattr(group.operations[0], "range_end", b""))
-        group.line = group.owner, is_vital
-        group.weight_bytes = group.size_bytes + (SCAN_BYTES if is_scan else 0)
-        own = lines.get(group.line, ())
+        group.line = _line_of(group.owner, is_vital=is_vital)
+        group.weight_bytes = group.size_bytes + execution_bytes(group.operations)
         if not is_vital:
             self.check_room(group.owner, group.began_ms)
         # One owner must not lock out the others by filling the queue. So a line with less than its
         # fair share of the groups can still add to a full queue, up to twice the queue's limits.
-        is_below_share = len(own) * (len(lines) + 1) < len(self.groups)
+        lines = self._line_sizes
+        is_below_share = lines[group.line] * (len(lines) + 1) < len(self.groups)
         factor = 2 if is_below_share else 1
         if (
             self._operations + len(group.encoded) > factor * limits.waiting_operations_max
@@ -330,51 +342,57 @@ class OperationQueue:
         A group may be dropped because its answer would come too late. Its failure is then appended
         to `outcomes`.
 
-        If the window is full, one extra request is allowed for vital calls. That request can
-        overtake the large requests in flight.
-
         The replicas execute only a few expensive operations per envelope, and defer everything
         after those. Deferred groups return to this queue through `put_back`. After a `put_back`,
         cheap calls go first in each envelope, until the queue is empty. Otherwise a renewal behind
         expensive calls could be deferred again and again, until its lease expires.
         """
         self._now_ms = now_ms
-        limits = self._limits
+        count_max = count_max or self._limits.envelope_operations_max
+        overtaking_line = self._overtaking_line()
         room_bytes = self._room_bytes()
-        count_max = count_max or limits.envelope_operations_max
-        weight_bytes = self._weight_bytes
-        is_plain = len(self._turns.lines) == 1 and not self._has_backlog
-        fits = weight_bytes <= min(room_bytes, limits.envelope_bytes_max)
-        if is_plain and fits and self._operations <= count_max:  # the usual case, and much faster
-            taken = self.drain()
+        # Don't leave a few calls behind, and don't split the only request of callers in a loop.
+        # Either would cost a log entry more in each of their rounds.
+        is_only_request = not (self.window.sent or self._is_crowded)
+        fits = is_only_request or self._weight_bytes <= 1.5 * room_bytes
+        is_plain = self._operations <= count_max and self._bytes <= self._limits.envelope_bytes_max
+        has_order = self._has_backlog or self._favored or len(self._turns.owners) > 1
+        if overtaking_line is not None:
+            room_bytes = REQUEST_BYTES_MAX if overtaking_line.party.is_vital else LIGHT_BYTES_MAX
+            taken = self._take(self._next_overtaking, room_bytes, count_max, outcomes)
+        elif fits and is_plain and not has_order:
+            taken = self.drain()  # the usual case, and much faster
         else:
-            taken, weight_bytes = self._take_turns(room_bytes, count_max, outcomes)
+            taken = self._take(self._next_in_turn, inf if fits else room_bytes, count_max, outcomes)
         if self._has_backlog:
             self._has_backlog = bool(self.groups)
             taken.sort(key=_may_be_expensive)
         if taken:
-            self.window.add(taken[0].ticket, weight_bytes, now_ms)
-            if not room_bytes:
-                self._overtaking = taken[0].ticket
+            self._note_sent(taken, overtakes=overtaking_line is not None)
         return tuple(taken)
 
     def drain(self) -> list[Group]:
         """Take all groups."""
         taken = list(self.groups.values())
-        self._turns = FairQueue()
+        self._turns = NestedFairQueue()
+        self._line_sizes.clear()
+        self._favored.clear()
         self.groups.clear()
         self._operations = self._bytes = self._weight_bytes = 0
         return taken
 
-    def _take_turns(
-        self, room_bytes: float, count_left: int, outcomes: list[tuple[int, TicketOutcome]]
-    ) -> tuple[list[Group], int]:
+    def _take(
+        self,
+        next_group: Callable[[], Group | None],
+        room_bytes: float,
+        count_left: int,
+        outcomes: list[tuple[int, TicketOutcome]],
+    ) -> list[Group]:
         bytes_left = self._limits.envelope_bytes_max
-        weight_bytes = 0
         taken: list[Group] = []
-        while (group := self._next(only_vital=not room_bytes)) is not None:
+        while (group := next_group()) is not None:
             is_full = len(group.encoded) > count_left or group.size_bytes > bytes_left
-            if taken and (is_full or 0 < room_bytes <= weight_bytes):
+            if taken and (is_full or group.weight_bytes > room_bytes):
                 break
             if taken and (group.wants_receipt or taken[0].wants_receipt):
                 break
@@ -383,10 +401,10 @@ class OperationQueue:
                 outcomes.append((group.ticket, shed(group, OVERLOADED)))
                 continue
             taken.append(group)
-            self._turns.charge(group.line, group.weight_bytes)
+            self._turns.charge(*group.line, group.weight_bytes)
             count_left -= len(group.encoded)
             bytes_left -= group.size_bytes
-            weight_bytes += group.weight_bytes
+            room_bytes -= group.weight_bytes
         renewals = [
             group for group in taken if type(group.operations[0]) in _RENEWING and group.is_vital
         ]
@@ -396,32 +414,72 @@ class OperationQueue:
         if renewals and any(_may_be_expensive(group) for group in taken if not group.is_vital):
             self.put_back(renewals)
             taken = [group for group in taken if group.ticket not in self.groups]
-        return taken, weight_bytes
+        return taken
+
+    def _note_sent(self, groups: Sequence[Group], *, overtakes: bool) -> None:
+        weights_bytes: Counter[Line] = Counter()
+        for group in groups:
+            weights_bytes[group.line] += group.weight_bytes
+        weight_bytes = weights_bytes.total()
+        if overtakes or weight_bytes > LIGHT_BYTES_MAX:
+            self._quiet.add(weights_bytes)
+        if overtakes:
+            self.window.overtaking.add(groups[0].ticket)
+        else:
+            size_bytes = sum([group.size_bytes for group in groups])
+            self.window.add(groups[0].ticket, weight_bytes, size_bytes, self._now_ms)
+
+    @property
+    def _is_crowded(self) -> bool:
+        full_bytes = min(self.window.size_bytes / 2, self._limits.envelope_bytes_max)
+        return self._weight_bytes >= full_bytes
 
     def _room_bytes(self) -> float:
         return self.window.room_bytes if len(self.window.sent) < self._limits.in_flight_max else 0
 
-    def _next(self, *, only_vital: bool) -> Group | None:
-        if only_vital:
-            heads = (own[0] for (_, is_vital), own in self._turns.lines.items() if is_vital)
-            return self.groups.get(min(heads, default=0))
-        if not self.groups:
+    def _next_in_turn(self) -> Group | None:
+        return self.groups[self._turns.peek()] if self.groups else None
+
+    def _next_overtaking(self) -> Group | None:
+        line = self._overtaking_line()
+        return None if line is None else self.groups[self._turns.line(*line)[0]]
+
+    def _overtaking_line(self) -> Line | None:
+        if not self._favored or len(self.window.overtaking) >= OVERTAKING_MAX:
             return None
-        _, ticket = self._turns.peek()
-        return self.groups[ticket]
+        is_stuck = not self._room_bytes()
+        if not is_stuck and self.window.used_bytes <= LIGHT_BYTES_MAX:
+            return None  # there is nothing to overtake
+        for line in self._favored:
+            if is_stuck and line.party.is_vital:
+                return line
+            oldest = self.groups[self._turns.line(*line)[0]]
+            is_light = self._line_sizes[line] * oldest.weight_bytes <= LIGHT_BYTES_MAX
+            if is_light and line in self._quiet:
+                return line
+        return None
 
     def _put(self, group: Group, *, is_urgent: bool = False) -> None:
+        line = group.line
         if group.due_ms < self.due_ms or not self.groups:
             self.due_ms = group.due_ms
+        if line not in self._line_sizes and (line.party.is_vital or line in self._quiet):
+            self._favored[line] = None
         self.groups[group.ticket] = group
-        self._turns.put(group.line, group.ticket, is_urgent=is_urgent)
+        self._turns.put(line.party, line.connection, group.ticket, is_urgent=is_urgent)
+        self._line_sizes[line] += 1
         self._operations += len(group.encoded)
         self._bytes += group.size_bytes
         self._weight_bytes += group.weight_bytes
 
     def _remove(self, group: Group) -> None:
+        line = group.line
         del self.groups[group.ticket]
-        self._turns.remove(group.line, group.ticket)
+        self._turns.remove(line.party, line.connection, group.ticket)
+        self._line_sizes[line] -= 1
+        if not self._line_sizes[line]:
+            del self._line_sizes[line]
+            self._favored.pop(line, None)
         self._operations -= len(group.encoded)
         self._bytes -= group.size_bytes
         self._weight_bytes -= group.weight_bytes

@@ -100,6 +100,8 @@ SEED_BYTES: Final = 16
 NONCE_BYTES: Final = 16
 READS_BYTES_MAX: Final = MAX_QUERY_BYTES - 64
 """The room for operations in a query's body."""
+IN_FLIGHT_MAX: Final = 4
+"""Members answer a client's queries in order, so further ones would only wait there."""
 ROUNDS_MAX: Final = 4
 """How many times a query may be sent to one member. Also limits the replies kept per member."""
 ASK_ALL_EVERY: Final = 16
@@ -159,6 +161,11 @@ class Reads:
             self._read_ms += transfer_ms(TLS_RECORD_BYTES)
         self._signer = signer
         self._checker = checker
+        limits = replace(
+            limits,
+            in_flight_max=min(limits.in_flight_max, IN_FLIGHT_MAX),
+            envelope_bytes_max=min(limits.envelope_bytes_max, READS_BYTES_MAX),
+        )
         self._limits = limits
         self._seed = seed
         self._queries = 0
@@ -168,7 +175,6 @@ class Reads:
         The next query goes to these members first.
         """
         self._sent: Counter[ReadKind] = Counter()
-        limits = replace(limits, envelope_bytes_max=min(limits.envelope_bytes_max, READS_BYTES_MAX))
         self._waiting = {kind: OperationQueue(limits) for kind in _KINDS}
         self._pacers = {kind: RequestPacer(limits.apart_ms, FULL_QUERY) for kind in _KINDS}
         self._pacers["page"] = RequestPacer(0, FULL_QUERY)  # pages never share a query
@@ -373,7 +379,11 @@ class Reads:
         has_room = queue is pages or in_flight < self._limits.in_flight_max or not queue.window.sent
         # Send nothing until a member is connected. Otherwise the first read of a new client would
         # always fall back to the log.
-        return bool(self._members) and (has_room or queue.has_vital) and queue.may_send
+        return (
+            bool(self._members)
+            and (has_room or queue.has_vital or queue.may_overtake)
+            and queue.may_send
+        )
 
     def _replies_needed(self, *, kind: ReadKind) -> int:
         """The number of replies that a query needs under the newest record.

@@ -55,8 +55,6 @@ FULL_QUERY: Final = 96
 
 With that many calls, a request's overhead is small compared with the cost of its operations.
 """
-OVERLAP_MAX: Final = 3
-"""A full request is sent at once while fewer than this many requests are in flight."""
 
 
 class RequestPacer:
@@ -117,7 +115,7 @@ class RequestPacer:
 
         `waiting` is the number of queued calls, and `out` is the number of requests in flight.
         """
-        if not self._apart_ms or (waiting >= self._full and out < OVERLAP_MAX):
+        if not self._apart_ms or waiting >= self._full:
             return 0
         gathered_ms = 0 if waiting >= self._expected else self._until_ms
         due_ms = max(earliest_ms, gathered_ms)

@@ -1,31 +1,27 @@
-"""Limits how many bytes of requests a client has in flight. This limit is the *window*.
+"""Limits the weight of the requests that a client has in flight. This limit is the *window*.
 
-After a request is sent, the client cannot cancel it, and later requests have to wait behind it. A
-backlog should therefore stay in the client, where calls can still be dropped. The members get only
-as much work as they can execute in a short time (docs/design/limits.md).
+After a request is sent, the client cannot cancel it. A long backlog should therefore stay in the
+client, where calls can still be dropped (docs/design/limits.md). The window does not decide who
+gets which share of the cluster: the leader's queue does.
 
 After each answer, the window is adjusted as in FAST TCP (Wei, Jin, Low and Hegde 2006). The new
-size is `bytes in flight * allowed latency / measured latency + BYTES_MIN`. Under load, all clients
-lose the same fraction of their windows, and gain the same `BYTES_MIN`. A large window thus loses
-more bytes than a small one, until all windows are equal. This holds only among clients that have
-seen the same lowest latency. A client that has seen only slower answers keeps a larger window.
+size is `weight in flight * allowed latency / measured latency + BYTES_MIN`.
 
 This module does no I/O and reads no clock. Each `OperationQueue` has one window.
 """
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, NamedTuple
+
+from dwcp_protocol.messages.weight import REQUEST_BYTES_MAX
 
 BYTES_MIN: Final = 4096
-INITIAL_BYTES: Final = 64 * 1024
-"""The window starts small, so that a client's first burst does not delay other clients.
-
-While the window is fully used, it grows with each quick answer.
-"""
-QUEUED_MS: Final = 250
+INITIAL_BYTES: Final = 128 * 1024
+"""The window starts small, because the link may be slow. It grows with each quick answer."""
+QUEUED_MS: Final = 375
 """The allowed latency is twice the lowest latency seen, plus this much time for queueing."""
-QUICKEST_MS_MAX: Final = 500
+QUICKEST_MS_MAX: Final = 440
 """A cap on the lowest latency seen.
 
 A client that starts during an overload sees only slow answers, and must not take them as normal.
@@ -41,6 +37,15 @@ rounds of messages. So the members can vote on three requests while the client s
 """
 
 
+class _Sent(NamedTuple):
+    """A request. `used_bytes` is the whole weight that was in flight just after it was sent."""
+
+    weight_bytes: int
+    size_bytes: int
+    used_bytes: int
+    sent_ms: int
+
+
 class SendWindow:
     """The window's size and the requests in flight.
 
@@ -52,33 +57,36 @@ class SendWindow:
         self.usual_ms = 0.0
         self.served_ms = 0.0
         """A clock that runs only while the members are answering. It stops during an election."""
-        self.sent: dict[int, tuple[int, int, int]] = {}
-        """Maps each request to (size, total bytes in flight after sending, time of sending)."""
-        self._used_bytes = 0
+        self.sent: dict[int, _Sent] = {}
+        self.overtaking: set[int] = set()
+        """The requests that were sent beside the window. They are not in `sent`."""
+        self.used_bytes = 0
         self._answered_ms = 0
         self._quickest_ms = QUICKEST_MS_MAX
 
     @property
     def room_bytes(self) -> float:
-        """How large the next request may be, or 0 if the window is full."""
-        left = self.size_bytes - self._used_bytes
-        if len(self.sent) < LARGE_IN_FLIGHT and self._used_bytes >= LARGE_BYTES:
-            left = max(left, BYTES_MIN)  # allow one more call, but not a large batch of calls
-        if left < BYTES_MIN:
+        """How heavy the next request may be, or 0 if the window is full."""
+        if self.used_bytes + BYTES_MIN <= self.size_bytes:
+            # The last request may exceed the window, so keep each well below it.
+            return min(max(self.size_bytes / 4, BYTES_MIN), REQUEST_BYTES_MAX)
+        if len(self.sent) >= LARGE_IN_FLIGHT:
             return 0
-        # One request gets at most half of the window. The client can then prepare a second request
-        # while the members work on the first.
-        return min(left, max(self.size_bytes / 2, BYTES_MIN))
+        size_bytes = sum([sent.size_bytes for sent in self.sent.values()])
+        return BYTES_MIN if size_bytes >= LARGE_BYTES else 0
 
-    def add(self, ticket: int, size_bytes: int, now_ms: int) -> None:
+    def add(self, ticket: int, weight_bytes: int, size_bytes: int, now_ms: int) -> None:
         """Note that a request was sent."""
-        self._used_bytes += size_bytes
-        self.sent[ticket] = size_bytes, self._used_bytes, now_ms
+        self.used_bytes += weight_bytes
+        self.sent[ticket] = _Sent(weight_bytes, size_bytes, self.used_bytes, now_ms)
 
     def remove(self, ticket: int, answered_ms: int | None = None) -> None:
         """Remove a request and adapt the window. `answered_ms` is None if no answer came."""
-        size_bytes, used_bytes, sent_ms = self.sent.pop(ticket)
-        self._used_bytes -= size_bytes
+        if ticket in self.overtaking:  # its latency says nothing about the backlog
+            self.overtaking.remove(ticket)
+            return
+        weight_bytes, _, used_bytes, sent_ms = self.sent.pop(ticket)
+        self.used_bytes -= weight_bytes
         if answered_ms is None:
             return
         took_ms = max(1, answered_ms - sent_ms)

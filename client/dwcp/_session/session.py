@@ -137,6 +137,7 @@ from dwcp_protocol.messages.reasons import Reason, sentence
 from dwcp_protocol.messages.receipt import make_receipt
 from dwcp_protocol.messages.records import EpochRecord
 from dwcp_protocol.messages.signing import Signer, Verifier
+from dwcp_protocol.messages.weight import SHORT_ENTRY_BYTES
 
 BUSY_MS_MAX: Final = 2000
 
@@ -483,17 +484,21 @@ class SessionCore:
             self._session.give_up()
         waiting = self._waiting.groups
         self._pacer.note_waiting(len(waiting), now_ms)
-        is_due = waiting and self._pacer.due_ms(*self._waiting.load) <= now_ms
-        while is_due and waiting and self._has_room() and self._usable(now_ms):
+        is_due = False
+        while waiting and self._has_room() and self._usable(now_ms):
             session = self._session
             assert session.number is not None, "only an open session is usable"
+            if not self._waiting.may_overtake:
+                is_due = is_due or self._pacer.due_ms(*self._waiting.load) <= now_ms
+                if not is_due:
+                    break
+                self._pacer.sent(now_ms)
             groups = self._waiting.fold(now_ms, self._out.outcomes)
             if not groups:
                 break
             operations = tuple([msgspec.Raw(data) for group in groups for data in group.encoded])
             sequence = session.next_sequence(now_ms)
             self.envelopes += 1
-            self._pacer.sent(now_ms)
             self._send_new(session.number, sequence, session.acked, operations, groups, now_ms)
         # Check this last: `_poll_reads` may just have queued a read that needs a session.
         self._session_wanted_ms = now_ms if self.wants_session(now_ms) else None
@@ -613,16 +618,16 @@ class SessionCore:
             collector=Collector(self.checker, request, envelope.sig),
             seen=self.checker.position,
             started_ms=now_ms,
-            is_behind_bulk=any(
-                other.size_bytes > SAMPLE_BYTES_MAX for other in self._in_flight.values()
-            ),
+            is_bulk=sum([group.weight_bytes for group in groups]) > SHORT_ENTRY_BYTES,
+            is_behind_bulk=any(other.is_bulk for other in self._in_flight.values()),
             resend_at_ms=now_ms + self.limits.retry_ms,
         )
         self._in_flight[request] = pending
         primary = self.primary
         self._pacer.note_leader(primary)
         may_lie = self.checker.records.genesis.trust != "Crash"
-        wants_all = may_lie and self._sampler.should_broadcast(len(envelope.body), now_ms)
+        may_sample = may_lie and not self._overtakes(pending)
+        wants_all = may_sample and self._sampler.should_broadcast(len(envelope.body), now_ms)
         # A request to open a session (session 0) goes to all members. A member replies to such a
         # request only if it got the request directly from the client.
         if session and primary in self._connected and not wants_all:
@@ -631,6 +636,9 @@ class SessionCore:
             self._send_to(pending, (primary,))
         else:
             self._broadcast(pending)
+
+    def _overtakes(self, pending: InFlight) -> bool:
+        return bool(pending.groups) and pending.groups[0].ticket in self._waiting.window.overtaking
 
     def _resend(self, pending: InFlight, now_ms: int) -> None:
         pending.retries += 1
@@ -692,7 +700,9 @@ class SessionCore:
                 self._report(pending.collector.compare_hash(member, hashed))
             if pending.collector.answer is not None:
                 pending.large_reply.finish(pending.collector.answer.results)
-        if pending.session:
+        if self._overtakes(pending):  # its latency is not typical
+            self._waiting.window.remove(pending.groups[0].ticket)
+        elif pending.session:
             took_ms = now_ms - pending.started_ms
             self._waiting.window.remove(pending.groups[0].ticket, now_ms)
             # Each answered caller will probably make another call at once, and the pacer waits

@@ -203,7 +203,7 @@ class AccountRights(Rights):
         self._client = client
         self._timeout_ms = timeout_ms
         self.client_name = client_name
-        self.owner = Owner("address", caller.address)
+        self.owner = Owner("address", caller.address, caller.port)
         self._accounts = Accounts()
         self._user: str | None = None
         self._token_key = store.token_key
@@ -228,7 +228,7 @@ class AccountRights(Rights):
             self._user = user
             self._accounts = accounts
             if user is not None and user != ANYBODY:
-                self.owner = Owner("user", user)
+                self.owner = Owner("user", user, self.caller.port)
         return self._user
 
     def use_token(self) -> None:

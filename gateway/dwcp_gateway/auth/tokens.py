@@ -65,12 +65,14 @@ class Caller(Struct, frozen=True):
 
     `common_name` comes from the caller's TLS certificate, and `address` is the caller's IP address.
     `dialed` is the gateway's host and port, according to the caller's request headers.
+    `port` is the caller's own TCP port, which tells its connections apart.
     """
 
     token: str = ""
     common_name: str = ""
     address: str = ""
     dialed: str = ""
+    port: int = 0
 
 
 def caller_of(token: str, transport: asyncio.BaseTransport | None, dialed: str = "") -> Caller:
@@ -82,7 +84,8 @@ def caller_of(token: str, transport: asyncio.BaseTransport | None, dialed: str =
     fields = (field for part in (certificate or {}).get("subject", ()) for field in part)
     common_name = next((value for key, value in fields if key == "commonName"), "")
     address = source_of(peer[0], lambda: transport.get_extra_info("sockname")[0]) if peer else ""
-    return Caller(token, common_name, address, dialed[:DIALED_LENGTH_MAX])
+    port = peer[1] if peer else 0
+    return Caller(token, common_name, address, dialed[:DIALED_LENGTH_MAX], port)
 
 
 class Tokens:

@@ -29,6 +29,7 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from google.protobuf.message import DecodeError, Message
+from msgspec.structs import replace
 
 from dwcp import errors
 from dwcp.kv.results import Answered
@@ -542,4 +543,4 @@ def _caller(stream: Stream) -> Caller:
         stream.connection.without_token = peer
     if not token:
         return peer
-    return Caller(token.decode("utf-8", "replace"), peer.common_name, peer.address, peer.dialed)
+    return replace(peer, token=token.decode("utf-8", "replace"))

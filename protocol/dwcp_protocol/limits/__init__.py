@@ -6,9 +6,9 @@ Applications don't need this package.
 
 from dwcp_protocol.limits.allowance import Allowance
 from dwcp_protocol.limits.backoff import Backoff
-from dwcp_protocol.limits.fair_queue import FairQueue
+from dwcp_protocol.limits.fair_queue import FairQueue, NestedFairQueue
 from dwcp_protocol.limits.names import Limit
 from dwcp_protocol.limits.owner import Owner
 from dwcp_protocol.limits.transfer import transfer_ms
 
-__all__ = ["Allowance", "Backoff", "FairQueue", "Limit", "Owner", "transfer_ms"]
+__all__ = ["Allowance", "Backoff", "FairQueue", "Limit", "NestedFairQueue", "Owner", "transfer_ms"]

@@ -8,11 +8,12 @@ lowest usage is served next. A new owner starts at the usage of the most recentl
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Hashable
+from collections.abc import Hashable, Sequence
 from heapq import heappop, heappush, heapreplace
 from typing import Generic, TypeVar
 
 K = TypeVar("K", bound=Hashable)
+L = TypeVar("L", bound=Hashable)
 V = TypeVar("V")
 
 
@@ -29,8 +30,8 @@ class FairQueue(Generic[K, V]):
         self.lines: dict[K, deque[V]] = {}
         """The waiting items, by owner. No line is empty. Callers must not change this."""
         self._used: dict[K, float] = {}
-        self._heap: list[tuple[float, int, K]] = []
-        """A tuple (usage, arrival number, owner) for each owner.
+        self._heap: list[tuple[float, bool, int, K]] = []
+        """A tuple (usage, whether it loses ties, arrival number, owner) for each owner.
 
         `charge` changes only `_used`. `peek` corrects a tuple when it reaches the top of the heap.
         """
@@ -42,14 +43,17 @@ class FairQueue(Generic[K, V]):
     def __len__(self) -> int:
         return self._count
 
-    def put(self, owner: K, item: V, *, is_urgent: bool = False) -> None:
-        """Add an item at the end of its owner's line, or at the front if the item is urgent."""
+    def put(self, owner: K, item: V, *, is_urgent: bool = False, wins_ties: bool = False) -> None:
+        """Add an item at the end of its owner's line, or at the front if the item is urgent.
+
+        With `wins_ties`, a new owner goes before the others that have the same usage.
+        """
         if not self._count:
             self._used.clear()
             self._heap.clear()
         if owner not in self._used:
             self._used[owner] = self._level
-            heappush(self._heap, self._place(owner))
+            heappush(self._heap, self._place(owner, wins_ties=wins_ties))
         line = self.lines.setdefault(owner, deque())
         line.insert(0 if is_urgent else len(line), item)
         self._count += 1
@@ -57,7 +61,7 @@ class FairQueue(Generic[K, V]):
     def peek(self) -> tuple[K, V]:
         """The next item and its owner. Raises IndexError if the queue is empty."""
         while True:
-            used, _, owner = self._heap[0]
+            used, _, _, owner = self._heap[0]
             if used != self._used[owner]:
                 heapreplace(self._heap, self._place(owner))
             elif owner in self.lines:
@@ -90,6 +94,55 @@ class FairQueue(Generic[K, V]):
         if not line:
             del self.lines[owner]
 
-    def _place(self, owner: K) -> tuple[float, int, K]:
+    def _place(self, owner: K, *, wins_ties: bool = False) -> tuple[float, bool, int, K]:
         self._tickets += 1  # among equals, the first to come is served first
-        return self._used[owner], self._tickets, owner
+        return self._used[owner], not wins_ties, self._tickets, owner
+
+
+class NestedFairQueue(Generic[K, L, V]):
+    """A fair queue in which each owner's share is divided again among its lines.
+
+    For example, an address can have a line for each connection. A quiet connection then doesn't
+    wait for a busy one, but the address gains nothing by opening more of them.
+    """
+
+    def __init__(self) -> None:
+        self.owners: dict[K, FairQueue[L, V]] = {}
+        """The lines of the owners that have items. Callers must not change this."""
+        self._turns: FairQueue[K, None] = FairQueue()
+
+    def __bool__(self) -> bool:
+        return bool(self.owners)
+
+    def put(
+        self, owner: K, line: L, item: V, *, is_urgent: bool = False, wins_ties: bool = False
+    ) -> None:
+        """Add an item to a line. See `FairQueue.put`."""
+        if owner not in self.owners:
+            self.owners[owner] = FairQueue()
+            self._turns.put(owner, None, wins_ties=wins_ties)
+        self.owners[owner].put(line, item, is_urgent=is_urgent, wins_ties=wins_ties)
+
+    def line(self, owner: K, line: L) -> Sequence[V]:
+        """The items of a line, oldest first."""
+        return self.owners[owner].lines.get(line, ()) if owner in self.owners else ()
+
+    def peek(self) -> V:
+        """The next item. Raises IndexError if the queue is empty."""
+        owner, _ = self._turns.peek()
+        _, item = self.owners[owner].peek()
+        return item
+
+    def charge(self, owner: K, line: L, cost: float) -> None:
+        """Add to the usage of an owner and of its line."""
+        self._turns.charge(owner, cost)
+        if owner in self.owners:
+            self.owners[owner].charge(line, cost)
+
+    def remove(self, owner: K, line: L, item: V) -> None:
+        """Remove a waiting item. This does a linear search from the front of its line."""
+        lines = self.owners[owner]
+        lines.remove(line, item)
+        if not lines:
+            del self.owners[owner]
+            self._turns.remove(owner, None)

@@ -13,11 +13,12 @@ class Owner(NamedTuple):
     same owner too.
 
     A gateway counts as one client, and divides its share among its users. An unauthenticated caller
-    is identified by its address.
+    is identified by its address. Such a share is divided again, by `connection`.
     """
 
     kind: Literal["site", "client", "user", "member", "address"]
     name: str
+    connection: int = 0
 
     def __str__(self) -> str:
         return f"{self.kind}/{self.name}"

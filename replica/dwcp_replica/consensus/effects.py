@@ -485,6 +485,8 @@ class Tick(Struct, frozen=True):
     """The peers that have yet to acknowledge a large message from us (limits/channel.py)."""
     round_trip_ms: int = 0
     """The measured round trip to a quorum, or 0 if it is unknown."""
+    sync_ms: int = 0
+    """The shortest of this member's latest writes to its log."""
 
 
 class FromPeer(Struct, frozen=True):

@@ -522,7 +522,7 @@ class Replica:
         passed_ms = tick.now_ms - core.now_ms
         core.set_time(tick.now_ms, tick.wall_ms)
         core.note_load(tick.delay_ms, frozenset(map(position, tick.connected)))
-        core.timers.allow_for_network(tick.round_trip_ms)
+        core.timers.allow_for_network(tick.round_trip_ms, tick.sync_ms)
         arriving = set(map(position, tick.arriving))
         leaving = set(map(position, tick.leaving))
         core.note_traffic(passed_ms, arriving, leaving)

@@ -56,7 +56,7 @@ class Refusals:
         self.on_note: Callable[[RefusalNote], None] | None = None
         """A gateway sets this to notify the members, at most once a second for each limit."""
         self._notes = Allowance[Limit](per_s=1, burst=0)
-        self._named: set[Owner] = set()
+        self._named: set[str] = set()
         self._streaks: dict[str, _Streak] = {}
         """The streak for each pair of limit and owner.
 
@@ -81,8 +81,8 @@ class Refusals:
         # An owner that is only a network address gets no label value. Otherwise an attacker with
         # many addresses could use up all OWNERS_MAX values.
         if owner is not None and owner.kind != "address" and len(self._named) < OWNERS_MAX:
-            self._named.add(owner)
-        return owner in self._named
+            self._named.add(str(owner))
+        return str(owner) in self._named
 
     def remember(self, limit: str, owner: Owner | None) -> None:
         """Track a refusal for `lasting`, without updating the metric.

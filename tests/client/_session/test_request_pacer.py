@@ -94,10 +94,16 @@ def test_many_callers_fill_a_few_envelopes_that_are_in_flight_together() -> None
     world = opened(Limits())
     before = len(world.sends)
     ask(world, 1000)
+    for _ in range(3):
+        sent = [envelope for _, envelope in world.sends[before:]]
+        before = len(world.sends)
+        for envelope in dict.fromkeys(sent):
+            reply(world, envelope)
+    ask(world, 1000)
     sizes = [len(body_of(envelope).operations) for _, envelope in world.sends[before:]]
-    assert sizes == [1, FULL_ENVELOPE, FULL_ENVELOPE]
-    reply(world, world.sends[before][1])
-    assert len(body_of(last_sent(world)).operations) == 1000 - sum(sizes)
+    assert sum(sizes) > 1000 - FULL_ENVELOPE
+    assert max(sizes) <= FULL_ENVELOPE
+    assert len(sizes) < 10
 
 
 def test_an_envelope_waits_only_briefly_for_callers_that_do_not_return() -> None:

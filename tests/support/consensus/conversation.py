@@ -347,12 +347,16 @@ class Conversation:
     def wait(self, ms: int) -> None:
         """Let time pass for everyone, and deliver the messages after each tick."""
         for _ in range(0, ms, TICK_MS):
-            self.now_ms += TICK_MS
-            for member in range(self.n):
-                if member not in self.down:
-                    wall_ms = WALL_MS + self.now_ms + self.wall_shift_ms[member]
-                    self.feed(member, Tick(self.now_ms, wall_ms, self.delay_ms, self.connected))
+            self.tick(TICK_MS)
             self.deliver()
+
+    def tick(self, ms: int) -> None:
+        """Let time pass for everyone, without delivering messages."""
+        self.now_ms += ms
+        for member in range(self.n):
+            if member not in self.down:
+                wall_ms = WALL_MS + self.now_ms + self.wall_shift_ms[member]
+                self.feed(member, Tick(self.now_ms, wall_ms, self.delay_ms, self.connected))
 
     def crash(self, member: int) -> None:
         """Stop a member, but keep its disk."""

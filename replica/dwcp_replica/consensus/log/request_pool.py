@@ -9,10 +9,14 @@ Requests are grouped by owner (shares.py). There are three kinds of owner:
 - A client that belongs to no site.
 - A member. Members send a few requests of their own, such as network reports.
 
-Each owner gets a limited *share* of the pool, and the owners take turns when a batch is filled. So
-a client that sends too many requests neither fills the memory nor blocks other clients. Each owner
-also has a timer for its oldest request. So a leader cannot ignore one client unnoticed while it
-serves the rest.
+Each owner gets a limited *share* of the pool, so that it cannot fill the memory. Each owner also
+has a timer for its oldest request. So a leader cannot ignore one client unnoticed while it serves
+the rest.
+
+The backlog of a busy cluster waits here, because nothing can overtake it in the log. Owners take
+turns, and are charged by weight (messages/weight.py). Within an owner's turn, its *lines* do the
+same. Each session has one line for light requests, and one for the others. So a quiet program waits
+neither for another program with the same key, nor for a busy user of the same gateway.
 
 A request is *settled* if it was already answered or can never be executed.
 """
@@ -21,14 +25,19 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import chain, islice
-from typing import Final
+from math import inf
+from typing import Final, NamedTuple
 
-from dwcp_protocol.limits import FairQueue, Owner
+import msgspec
+
+from dwcp_protocol.limits import NestedFairQueue, Owner
 from dwcp_protocol.messages.constants import MEMBER_REQUEST_BYTES_MAX
-from dwcp_protocol.messages.envelope import Envelope
+from dwcp_protocol.messages.envelope import Envelope, decode_body
 from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.weight import LIGHT_BYTES_MAX, WRITE_BYTES, execution_bytes
 from dwcp_replica.consensus.log.shares import shares_of
 
 PENDING_MAX: Final = 4096
@@ -37,6 +46,8 @@ PENDING_PER_MEMBER_MAX: Final = 64
 PENDING_BYTES_MAX: Final = 256 * 1024 * 1024
 PENDING_BYTES_PER_CLIENT_MAX: Final = 64 * 1024 * 1024
 EXECUTED_REMEMBERED_MAX: Final = 16_384
+SIGNATURES_BYTES: Final = 4 * WRITE_BYTES
+"""What a request weighs without any operation, for its signatures and replies."""
 
 Term = tuple[int, int]
 """An epoch number, and the number of a term within that epoch."""
@@ -52,6 +63,15 @@ def _size(envelope: Envelope) -> int:
     return len(envelope.body) + 128
 
 
+class _Line(NamedTuple):
+    session: int
+    is_light: bool
+
+
+_HURRIED: Final = _Line(-1, is_light=False)
+"""The line of the requests that a backup is waiting for. It goes first in its owner's turn."""
+
+
 @dataclass(frozen=True, slots=True, eq=False)
 class PendingRequest:
     """A waiting request. It uses `size` bytes of its owner's share."""
@@ -60,6 +80,25 @@ class PendingRequest:
     digest: bytes
     size: int
     owner: Owner
+    line: _Line
+    weight_bytes: int
+
+
+def heavy_bytes_of(envelope: Envelope) -> int:
+    """How much of an entry's room a request takes. A light one takes none."""
+    line, weight_bytes = _weigh(envelope)
+    return 0 if line.is_light else weight_bytes
+
+
+def _weigh(envelope: Envelope) -> tuple[_Line, int]:
+    session = 0
+    weight_bytes = len(envelope.body)
+    with suppress(msgspec.DecodeError):  # the store will refuse the request, at little cost
+        body = decode_body(envelope.body)
+        session = body.session
+        weight_bytes += execution_bytes(body.operations)
+    line = _Line(session, is_light=weight_bytes <= LIGHT_BYTES_MAX)
+    return line, weight_bytes + SIGNATURES_BYTES
 
 
 @dataclass(slots=True)
@@ -113,13 +152,17 @@ class RequestPool:
         """The public keys of current and former members."""
         self.is_settled = is_settled or _never
         self.bytes = 0
+        self.queued_bytes = 0
+        """The weight of the requests that are not in the log."""
+        self.light_ms = -inf
+        """When a client's light request last arrived."""
         self._owners: dict[bytes, Owner] = {}
         self._waiting: dict[bytes, PendingRequest] = {}
         self._shares: OrderedDict[Owner, _OwnerQueue] = OrderedDict()
         """Each owner's queue. The queue with the longest-running timer comes first."""
-        self._queue: FairQueue[Owner, PendingRequest] = FairQueue()
+        self._queue: NestedFairQueue[Owner, _Line, PendingRequest] = NestedFairQueue()
         """The requests that are not in the log."""
-        self._queued: set[PendingRequest] = set()
+        self._queued: dict[PendingRequest, _Line] = {}
         self._in_log: set[bytes] = set()
         self._executed: OrderedDict[bytes, int] = OrderedDict()
         self._executed_count = 0
@@ -191,57 +234,72 @@ class RequestPool:
         # leader.
         if owner.kind == "member" and len(envelope.body) > MEMBER_REQUEST_BYTES_MAX:
             return False
-        request = PendingRequest(envelope, digest, _size(envelope), owner)
+        request = PendingRequest(envelope, digest, _size(envelope), owner, *_weigh(envelope))
         # Make room by evicting requests. If a full pool simply refused new requests, the clients
         # that filled it could lock out all others. An overdue request needs room too, or the backup
         # that waits for it would blame the leader (engine.md, Useless leaders and lying backups).
         while (loser := self._owner_to_evict(owner, request.size)) is not None:
             # Requests that are already in the log are not evicted.
-            if loser not in self._queue.lines or (loser == owner and not is_overdue):
+            if loser not in self._queue.owners or (loser == owner and not is_overdue):
                 return False
-            self._remove(self._queue.lines[loser][-1], now_ms)
+            newest_first = reversed(self._shares[loser].waiting.values())
+            self._remove(next(filter(self._queued.__contains__, newest_first)), now_ms)
         share = self._shares.get(owner)
         if share is None:
             share = self._shares[owner] = _OwnerQueue(now_ms)
         share.add(request)
         self._waiting[digest] = request
         self.bytes += request.size
-        self._enqueue(request)
+        self._enqueue(request, request.line)
+        if request.line.is_light and owner.kind != "member":
+            self.light_ms = now_ms
         return True
 
     def hurry(self, envelope: Envelope) -> None:
-        """Move a request to the front of its owner's line, because a backup is waiting for it."""
+        """Put a request into the next batch, because a backup is waiting for it."""
         request = self._waiting.get(envelope.digest())
         if request is not None and request in self._queued:
             self._unqueue(request)
-            self._enqueue(request, is_urgent=True)
+            self._enqueue(request, _HURRIED, is_urgent=True)
 
-    def take(self, bytes_max: int, count_max: int) -> list[Envelope]:
+    def take(self, bytes_max: int, count_max: int, weight_bytes_max: float = inf) -> list[Envelope]:
         """Take the requests for the next batch. The owners take turns.
 
         A batch has at most one request signed by each member. The batch's first request may be
-        larger than `bytes_max`.
+        larger than `bytes_max`. Light and hurried requests may exceed `weight_bytes_max`.
         """
         batch: list[Envelope] = []
-        size = 0
         later: dict[Owner, list[PendingRequest]] = {}
-        while self._queue and len(batch) < count_max:
-            owner, request = self._queue.peek()
+        while len(batch) < count_max and (request := self._next(weight_bytes_max)):
+            owner = request.owner
             if owner in later:
-                later[owner].append(self._queue.pop(cost=0)[1])
+                self._unqueue(request)
+                later[owner].append(request)
                 continue
-            if batch and size + request.size > bytes_max:
+            if batch and request.size > bytes_max:
                 break
             self._unqueue(request)
-            self._queue.charge(owner, 1)
+            self._queue.charge(owner, request.line, request.weight_bytes)
             # Backups refuse an entry with two requests of one member (`proposals.check_envelopes`).
             if owner.kind == "member":
                 later[owner] = []
             batch.append(request.envelope)
-            size += request.size
+            bytes_max -= request.size
+            if not request.line.is_light:
+                weight_bytes_max -= request.weight_bytes
         for request in chain(*later.values()):
-            self._queue.put(request.owner, request)
+            self._enqueue(request, request.line)
         return batch
+
+    def _next(self, room_bytes: float) -> PendingRequest | None:
+        if not self._queue:
+            return None
+        if room_bytes > 0 or self.is_light_next:
+            in_turn = self._queue.peek()
+            return next(iter(self._queue.line(in_turn.owner, _HURRIED)), in_turn)
+        # With many busy owners, a request can wait longer for its turn than the backups allow.
+        hurried = (self._queue.line(owner, _HURRIED) for owner in self._queue.owners)
+        return next(chain.from_iterable(hurried), None)
 
     def proposed(self, digests: Iterable[bytes]) -> None:
         """Note that these requests are in the log now, so that they are not proposed again."""
@@ -260,7 +318,7 @@ class RequestPool:
             self._in_log.discard(digest)
             request = self._waiting.get(digest)
             if request is not None:
-                self._enqueue(request)
+                self._enqueue(request, request.line)
 
     def executed(self, digests: Iterable[bytes], term: Term, now_ms: int) -> None:
         """Note that these requests were executed in an entry of `term`, and remove them."""
@@ -306,8 +364,9 @@ class RequestPool:
         """
         self._waiting.clear()
         self._shares.clear()
-        self._queue = FairQueue()
-        self._queued = set()
+        self._queue = NestedFairQueue()
+        self._queued = {}
+        self.queued_bytes = 0
         self._in_log.clear()
         self.bytes = 0
 
@@ -319,7 +378,17 @@ class RequestPool:
     @property
     def has_unproposed_of_clients(self) -> bool:
         """True if at least one request from a client, rather than a member, is not in the log."""
-        return any(owner.kind != "member" for owner in self._queue.lines)
+        return any(owner.kind != "member" for owner in self._queue.owners)
+
+    @property
+    def is_light_next(self) -> bool:
+        """True if the request whose turn it is is light."""
+        return bool(self._queue) and self._queue.peek().line.is_light
+
+    def heavy_bytes(self, digests: Iterable[bytes]) -> int:
+        """The weight of these requests. Light ones, and those not in the pool, don't count."""
+        requests = filter(None, map(self._waiting.get, digests))
+        return sum([request.weight_bytes for request in requests if not request.line.is_light])
 
     def stale(self, digest: bytes, term: Term) -> bool:
         """True if this request is a duplicate that an honest leader of `term` would not propose.
@@ -395,15 +464,18 @@ class RequestPool:
             return largest if shares[largest].bytes > size_bytes else owner
         return None
 
-    def _enqueue(self, request: PendingRequest, *, is_urgent: bool = False) -> None:
+    def _enqueue(self, request: PendingRequest, line: _Line, *, is_urgent: bool = False) -> None:
         if request not in self._queued:
-            self._queued.add(request)
-            self._queue.put(request.owner, request, is_urgent=is_urgent)
+            self._queued[request] = line
+            self.queued_bytes += request.weight_bytes
+            self._queue.put(
+                request.owner, line, request, is_urgent=is_urgent, wins_ties=line.is_light
+            )
 
     def _unqueue(self, request: PendingRequest) -> None:
         if request in self._queued:
-            self._queued.remove(request)
-            self._queue.remove(request.owner, request)
+            self._queue.remove(request.owner, self._queued.pop(request), request)
+            self.queued_bytes -= request.weight_bytes
 
     def _remove(self, request: PendingRequest, now_ms: int) -> None:
         owner = request.owner

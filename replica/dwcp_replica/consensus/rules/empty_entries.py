@@ -4,6 +4,10 @@ The store spreads a compaction or a large delete over many log entries. Each ent
 part of the work, and the store reports whether work remains (`Applied.has_garbage`). If no client
 sends requests, the primary proposes empty entries to finish the work.
 
+An empty entry does more of that work, and a request would have to wait for it. So the primary
+proposes none while light requests keep coming. The work then advances with the entries of those
+requests, each of which removes hundreds of old versions and adds only a few.
+
 A lying primary must not be able to fill the log with empty entries. So the backups accept an empty
 entry only if their own store may have work to finish.
 
@@ -23,6 +27,8 @@ from dwcp_replica.consensus.core import Core
 
 GAP_MS: Final = 50
 """The minimum difference between the timestamps of an empty entry and the previous entry."""
+YIELD_MS: Final = 250
+"""The primary proposes no empty entry for this long after a light request."""
 
 
 def is_due(core: Core, stamp_ms: int) -> bool:
@@ -42,6 +48,8 @@ def is_due(core: Core, stamp_ms: int) -> bool:
 
 def wants_entry(core: Core) -> bool:
     """True if the primary should propose an empty entry now."""
+    if core.now_ms - core.pool.light_ms < YIELD_MS:
+        return False
     # `has_garbage` is up to date only when the whole log has been executed. An entry that is still
     # under way may finish the compaction, and the backups would then refuse a further empty entry.
     return core.execution.applied == core.log.last and is_due(core, core.clock.ms)

@@ -27,7 +27,7 @@ from dwcp_protocol.messages.constants import (
 from dwcp_protocol.messages.envelope import Envelope, envelope_check
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.log.chain import LogEntry, Point
-from dwcp_replica.consensus.rules import empty_entries
+from dwcp_replica.consensus.rules import empty_entries, entry_weight
 from dwcp_replica.consensus.rules.triggers import switch_fault
 
 
@@ -62,7 +62,10 @@ def next_batch(core: Core) -> Batch | None:
         # The waiting requests all come from members (such as votes that a lease has expired). Hold
         # them back while an entry is in flight, so that they cannot delay the clients' requests.
         return None
-    return batch_of(core, tuple(core.pool.take(BATCH_BYTES_MAX, BATCH_ENVELOPES_MAX)))
+    room_bytes = entry_weight.room_bytes(core)
+    if core.pool.has_unproposed and not (room_bytes or core.pool.is_light_next):
+        return None
+    return batch_of(core, tuple(core.pool.take(BATCH_BYTES_MAX, BATCH_ENVELOPES_MAX, room_bytes)))
 
 
 def batch_of(

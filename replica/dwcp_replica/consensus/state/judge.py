@@ -36,8 +36,10 @@ from dwcp_protocol.messages.constants import BATCH_ENVELOPES_MAX, IN_FLIGHT_MAX
 from dwcp_protocol.messages.envelope import SAMPLE_EVERY_MIN, SAMPLE_MS, Envelope
 from dwcp_protocol.messages.quorum import liars, quorum
 from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.weight import SHORT_ENTRY_BYTES
 from dwcp_replica.consensus.budget import SMALL_BYTES
 from dwcp_replica.consensus.effects import Executed, Timing
+from dwcp_replica.consensus.log.request_pool import heavy_bytes_of
 from dwcp_replica.consensus.log.shares import shares_of
 
 FACTOR: Final = 2
@@ -83,7 +85,9 @@ class _Wait:
     work_ms: float = 0.0
     rounds: int = 0
 
-    def add_entry(self, timing: Timing, load: float, size_bytes: int, *, is_own: bool) -> None:
+    def add_entry(
+        self, timing: Timing, load: float, size_bytes: int, *, is_own: bool, had_room: bool
+    ) -> None:
         """Add the time for one executed entry to the estimate.
 
         `load` is the leader's work divided by a backup's work. `is_own` is True if the entry
@@ -97,9 +101,8 @@ class _Wait:
             # Cap the estimate at the time that has really passed. On a fast link, `sending_ms` is
             # far too generous, and the leader could use the surplus to delay the request.
             self.work_ms = min(work_ms, timing.now_ms - self.since_ms)
-        # Only small entries use up `entries_left`. A large entry may have had no room for the
-        # request, so the leader is not blamed for leaving the request out.
-        self.entries_left -= size_bytes <= SMALL_BYTES
+        # If an entry may have had no room for the request, the leader is not blamed for it.
+        self.entries_left -= had_room
         self.own_ms = timing.own_ms
         self.rounds = min(2, self.rounds + 1)
 
@@ -201,13 +204,14 @@ class Judge:
         # Requests from members add no sending time, because a leader could pad its entries with
         # requests that it signs itself.
         members = {member.identity for member in record.members}
-        size_bytes = sum(
-            len(envelope.body) for envelope in entry.envelopes if envelope.client not in members
-        )
+        of_clients = [envelope for envelope in entry.envelopes if envelope.client not in members]
+        size_bytes = sum(len(envelope.body) for envelope in of_clients)
+        is_small = size_bytes <= SMALL_BYTES
+        had_room = is_small and sum(map(heavy_bytes_of, of_clients)) < SHORT_ENTRY_BYTES
         # A Raft leader has more work than a backup, because it talks to every member.
         load = max(1, (len(members) - 1) / FACTOR) if record.protocol == "raft" else 1
         for digest, wait in self.waits.items():
-            wait.add_entry(timing, load, size_bytes, is_own=digest in done)
+            wait.add_entry(timing, load, size_bytes, is_own=digest in done, had_room=had_room)
 
     def _add_debt(self, wait: _Wait, estimate_ms: float, now_ms: float) -> bool:
         """Add a request's excess to the leader's debt. Returns True if the debt is too high."""

@@ -75,6 +75,8 @@ class Timers:
         self.transfer_ms = 0
         """The time spent on transferring large messages since the links were last idle."""
         self.transfer_ms_max = TRANSFER_MS_MAX
+        self.vote_ms = 0
+        """How long a round of votes takes on idle members: a round trip, and a write to disk."""
         self._busy_ms = self._network_ms = 0
 
     def timeout_ms(self) -> int:
@@ -105,8 +107,9 @@ class Timers:
         limit_ms = EXTRA_TIMEOUTS_MAX * self._backoff.first_ms
         self.extra_ms = min(DELAYS_PER_REQUEST * delay_ms, limit_ms)
 
-    def allow_for_network(self, round_trip_ms: int) -> None:
+    def allow_for_network(self, round_trip_ms: int, sync_ms: int = 0) -> None:
         """Set the minimum timeout from the measured round trip to a quorum."""
+        self.vote_ms = round_trip_ms + sync_ms
         self._network_ms = min(ROUND_TRIPS_PER_TIMEOUT * round_trip_ms, TIMEOUT_MS_MAX)
         lossy_ms = min(TRANSFER_ROUND_TRIPS * round_trip_ms, TIMEOUT_MS_MAX)
         self.transfer_ms_max = max(TRANSFER_MS_MAX, lossy_ms)

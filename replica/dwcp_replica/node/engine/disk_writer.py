@@ -56,6 +56,7 @@ class DiskPace:
         self._latest_s: deque[float] = deque(maxlen=limits.syncs_remembered)
         self.is_quick = False
         """True if recent syncs were so fast that the event loop may block during the next sync."""
+        self.quickest_ms = 0
         self._began_s: float | None = None
         self._ended_s = 0.0
         self._waited_s = 0.0
@@ -84,6 +85,7 @@ class DiskPace:
         """Add the duration of a sync."""
         self._latest_s.append(took_s)
         times_s = sorted(self._latest_s)
+        self.quickest_ms = int(times_s[0] * 1000)
         limits = self._limits
         has_enough_samples = len(times_s) == self._latest_s.maxlen
         has_stalled = times_s[-1] > limits.sync_stall_s_max

@@ -69,6 +69,8 @@ LIGHT_RECORDS_MAX: Final = 8
 LIGHT_ENTRIES_MAX: Final = 2
 LIGHT_BYTES_MAX: Final = 64 * 1024
 """A group counts as small if it stays within all three of these limits."""
+LONG_STEP_BYTES: Final = 16 * 1024
+"""Before a request of this size is executed, the requests before it get their answers."""
 
 
 class Effects(Protocol):
@@ -337,7 +339,8 @@ class Engine:
         now_ms = int(ticker.core_s * 1000)
         wall_ms = int(time.time() * 1000)
         links = self._effects.links()
-        tick = Tick(now_ms, wall_ms, ticker.clock.delay_ms, *links, self.round_trip_ms)
+        sync_ms = self.disk.pace.quickest_ms
+        tick = Tick(now_ms, wall_ms, ticker.clock.delay_ms, *links, self.round_trip_ms, sync_ms)
         self._merge(self.core.step(tick))
         self._waiters.has_changed = True
 
@@ -553,13 +556,16 @@ class Engine:
             outcomes: list[Outcome] = []
             began_s = time.monotonic()
             batch = entry.batch()
+            later_envelopes = iter(batch.envelopes[1:])
             for outcome in self._store.steps(index, batch, entry.header.hash()):
                 outcomes.append(outcome)
                 # Charge the execution time to the client. Duplicates are free, because a hostile
                 # leader could repeat a client's request to run up the charge.
                 if not outcome.duplicate:
                     self.site_time.charge(outcome.client, time.monotonic() - began_s)
-                if time.monotonic() - since_s > self.limits.execute_s_max:
+                following = next(later_envelopes, None)
+                is_long_next = following is not None and len(following.body) > LONG_STEP_BYTES
+                if is_long_next or time.monotonic() - since_s > self.limits.execute_s_max:
                     self._flush_outcomes(outcomes)
                     await asyncio.sleep(0)
                     since_s = time.monotonic()

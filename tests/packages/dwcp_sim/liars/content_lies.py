@@ -232,10 +232,10 @@ class Rewriter(Liar):
         pool = replica._core.pool
         take = pool.take
 
-        def rewritten(bytes_max: int, count_max: int) -> list[Envelope]:
-            return self.rewritten(take(bytes_max, count_max))
+        def rewritten(bytes_max: int, count_max: int, weight_bytes_max: float) -> list[Envelope]:
+            return self.rewritten(take(bytes_max, count_max, weight_bytes_max))
 
-        pool.take = rewritten  # type: ignore[method-assign]
+        pool.take = rewritten  # type: ignore[assignment,method-assign]
 
     def rewritten(self, envelopes: list[Envelope]) -> list[Envelope]:
         """Return the requests to propose."""

@@ -12,7 +12,7 @@ from dwcp_protocol.cluster.peer import PrePrepare
 from dwcp_protocol.messages.chain import EntryHeader
 from dwcp_protocol.messages.constants import BEHIND_MS
 from dwcp_protocol.messages.records import Protocol, scope_of
-from dwcp_replica.consensus.rules.empty_entries import GAP_MS
+from dwcp_replica.consensus.rules.empty_entries import GAP_MS, YIELD_MS
 from support.consensus.conversation import Conversation, core_of
 
 
@@ -28,7 +28,7 @@ def talk_with_garbage() -> Conversation:
 
 def test_an_idle_cluster_executes_one_entry_when_one_is_due() -> None:
     talk = talk_with_garbage()
-    talk.wait(200)
+    talk.wait(YIELD_MS + GAP_MS)
     assert [replica.status().final for replica in talk.replicas] == [2] * 4
     talk.wait(2000)
     assert [replica.status().last for replica in talk.replicas] == [2] * 4, "and no more"
@@ -106,6 +106,17 @@ def test_followers_that_still_execute_a_request_accept_the_empty_entry_after_it(
         execution = core_of(replica).execution
         execution.applied = delete - 1
         execution.has_garbage = False
-    talk.wait(2 * GAP_MS)
+    talk.wait(YIELD_MS + GAP_MS)
     assert [replica.status().last for replica in talk.replicas] == [delete + 1] * 4
     assert not any("empty" in line for line in talk.transcript)
+
+
+def test_the_cleanup_yields_to_a_quiet_caller_and_then_goes_on() -> None:
+    talk = Conversation()
+    talk.has_garbage = lambda index: index <= 10
+    for _ in range(5):
+        talk.submit(0, "k", "quiet")
+        talk.wait(2 * GAP_MS)
+    assert talk.replicas[0].status().last == 5
+    talk.wait(YIELD_MS + 10 * GAP_MS)
+    assert [replica.status().final for replica in talk.replicas] == [11] * 4

@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import count
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
-from dwcp_protocol.messages.envelope import Envelope
+from dwcp_protocol.messages.envelope import Envelope, EnvelopeBody
+from dwcp_protocol.messages.operations import PutRequest
 from dwcp_protocol.messages.records import EpochRecord
 from dwcp_protocol.messages.sites import founding_record, sites_of
 from dwcp_replica.consensus.effects import Executed, Timing
@@ -164,3 +166,11 @@ def test_a_site_cannot_raise_the_tolerance_even_with_new_members() -> None:
         record = founding_record("test", sites.policy, [listed, *others])
         backup.judge.follow(replace(record, epoch=epoch), 0)
         assert backup.suspects_delays(100)
+
+
+@pytest.mark.parametrize(("puts", "is_suspected"), [(100, False), (10, True)])
+def test_full_entries_excuse_a_wait_even_if_they_are_small(puts: int, is_suspected: bool) -> None:
+    operations = (PutRequest(b"k"),) * puts
+    bodies = (EnvelopeBody(1, next(NUMBERS), 0, operations) for _ in range(60))
+    ahead = [Envelope(OTHER, msgspec.msgpack.encode(body), bytes(64)) for body in bodies]
+    assert Backup(PLAIN).suspects_delays(20, own_ms=20, ahead=ahead) == is_suspected

@@ -1,0 +1,48 @@
+"""Estimates the work that operations cause, so that queues can charge for it.
+
+A *weight* is counted in bytes: the operations' size, plus an extra for executing each of them. For
+example, a put of 100 kB weighs about as much as 60 small puts. Weights affect only the order of
+requests and never their results, so clients and members of different releases may disagree.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from dwcp_protocol.messages.operations import (
+    LeaseKeepAliveRequest,
+    LeaseTimeToLiveRequest,
+    Operation,
+    RangeRequest,
+    StatusRequest,
+    TxnRequest,
+)
+
+WRITE_BYTES: Final = 1500
+"""Writing a small key takes a cluster as long as handling this many bytes of a large value."""
+LOOKUP_BYTES: Final = 300
+LIGHT_BYTES_MAX: Final = 16 * 1024
+"""A request up to this weight is *light*: it costs less than agreeing on a log entry does."""
+REQUEST_BYTES_MAX: Final = 224 * 1024
+"""A client combines calls up to this weight. Nothing can overtake a request that has begun."""
+SHORT_ENTRY_BYTES: Final = REQUEST_BYTES_MAX // 2
+LONG_ENTRY_BYTES: Final = 5 * REQUEST_BYTES_MAX // 2
+"""A log entry takes requests until it has one of these weights: one or three full requests."""
+_LOOKUPS: Final = {LeaseKeepAliveRequest, LeaseTimeToLiveRequest, StatusRequest}
+
+
+def execution_bytes(operations: Iterable[Operation]) -> int:
+    """The weight of these operations without their size."""
+    total_bytes = 0
+    for operation in operations:
+        if type(operation) is TxnRequest:
+            branches = map(execution_bytes, (operation.success, operation.failure))
+            total_bytes += LOOKUP_BYTES * len(operation.compare) + max(branches)
+        elif type(operation) is RangeRequest:
+            total_bytes += WRITE_BYTES if operation.range_end else LOOKUP_BYTES
+        elif type(operation) in _LOOKUPS:
+            total_bytes += LOOKUP_BYTES
+        else:
+            total_bytes += WRITE_BYTES
+    return total_bytes
