@@ -156,6 +156,9 @@ class RequestPool:
         """The weight of the requests that are not in the log."""
         self.light_ms = -inf
         """When a client's light request last arrived."""
+        self.contended_ms = -inf
+        """When such a request last arrived while a heavy one was in the pool."""
+        self._heavy_count = 0
         self._owners: dict[bytes, Owner] = {}
         self._waiting: dict[bytes, PendingRequest] = {}
         self._shares: OrderedDict[Owner, _OwnerQueue] = OrderedDict()
@@ -251,8 +254,12 @@ class RequestPool:
         self._waiting[digest] = request
         self.bytes += request.size
         self._enqueue(request, request.line)
-        if request.line.is_light and owner.kind != "member":
+        if not request.line.is_light:
+            self._heavy_count += 1
+        elif owner.kind != "member":
             self.light_ms = now_ms
+            if self._heavy_count:
+                self.contended_ms = now_ms
         return True
 
     def hurry(self, envelope: Envelope) -> None:
@@ -367,6 +374,7 @@ class RequestPool:
         self._queue = NestedFairQueue()
         self._queued = {}
         self.queued_bytes = 0
+        self._heavy_count = 0
         self._in_log.clear()
         self.bytes = 0
 
@@ -484,6 +492,7 @@ class RequestPool:
         self._unqueue(request)
         del self._waiting[request.digest]
         self.bytes -= request.size
+        self._heavy_count -= not request.line.is_light
         if not share.waiting:
             del self._shares[owner]
         elif was_timed:

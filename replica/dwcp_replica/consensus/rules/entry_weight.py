@@ -21,7 +21,7 @@ from dwcp_protocol.messages.weight import LONG_ENTRY_BYTES, SHORT_ENTRY_BYTES, W
 from dwcp_replica.consensus.core import Core
 
 QUIET_CALLER_MS: Final = 1000
-"""Entries stay short for this long after a light request."""
+"""Entries stay short for this long after a light request has met a heavy one."""
 BYTES_PER_MS: Final = 12 * WRITE_BYTES
 """The weight that a fast member executes in a millisecond."""
 
@@ -30,11 +30,16 @@ def room_bytes(core: Core) -> int:
     """The weight that the next entry may have besides light requests, or 0 for none."""
     pool = core.pool
     idle_bytes = BYTES_PER_MS * core.timers.vote_ms
-    has_quiet_caller = core.now_ms - pool.light_ms < QUIET_CALLER_MS
-    entry_bytes = idle_bytes + (SHORT_ENTRY_BYTES if has_quiet_caller else LONG_ENTRY_BYTES)
-    in_flight = core.log.after(core.certificates.final)
+    final = core.certificates.final
+    in_flight = core.log.after(final)
     in_flight_bytes = sum([pool.heavy_bytes(logged.requests) for logged in in_flight])
-    if in_flight_bytes < SHORT_ENTRY_BYTES + 2 * idle_bytes:  # an entry needs two votes
-        return entry_bytes
-    is_worth_it = pool.is_light_next if has_quiet_caller else pool.queued_bytes >= entry_bytes
-    return entry_bytes if len(in_flight) == 1 and is_worth_it else 0
+    has_room = in_flight_bytes < SHORT_ENTRY_BYTES + 2 * idle_bytes  # an entry needs two votes
+    is_second = len(in_flight) == 1
+    if core.now_ms - pool.contended_ms < QUIET_CALLER_MS:
+        may_propose = has_room or (is_second and pool.is_light_next)
+        return SHORT_ENTRY_BYTES + idle_bytes if may_propose else 0
+    if pool.queued_bytes >= LONG_ENTRY_BYTES:
+        may_propose = has_room or is_second
+    else:  # while the members execute the last entry, further requests can join this one
+        may_propose = has_room and core.execution.applied != final - 1
+    return LONG_ENTRY_BYTES + idle_bytes if may_propose else 0

@@ -63,9 +63,10 @@ def test_a_light_request_overtakes_the_backlog(talk: Conversation, session: int)
 
 
 def test_entries_are_short_only_while_a_quiet_caller_is_there(talk: Conversation) -> None:
+    submit(talk, 1, FULL)
     submit(talk, 2, 1)
     talk.deliver()
-    for _ in range(7):
+    for _ in range(6):
         submit(talk, 1, FULL)
     talk.deliver()
     assert [len(entry) for entry in entries(talk)] == [1] * 8
@@ -81,9 +82,9 @@ def test_entries_are_short_only_while_a_quiet_caller_is_there(talk: Conversation
 def test_more_is_in_flight_while_votes_take_long(talk: Conversation, wait: str) -> None:
     tick = Tick(talk.now_ms, WALL_MS + talk.now_ms)
     talk.feed(0, msgspec.structs.replace(tick, **{wait: 200}))
-    submit(talk, 2, 1)
     for _ in range(16):
         submit(talk, 1, FULL)
+    submit(talk, 2, 1)
     talk.deliver()
     assert len(ordered(talk)) == 17
     assert len(entries(talk)) <= 5
