@@ -112,8 +112,8 @@ mutants: setup-dev ## count how many of 100 random small bugs the tests catch; t
 rehearsal: setup-dev ## an hour of production on real Kubernetes, as root; or only STEPS="upgrade restore"; writes build/rehearsal
 	@PYTHONPATH=tests $(BIN)/python -m support.rehearsal --steps $(STEPS)
 
-bench: setup-dev ## compare with etcd, about 15 minutes; writes docs/reference/performance.md
-	@PYTHONPATH=tests:benchmarks $(BIN)/python -m compare etcd values --write
+bench: setup-dev ## compare with etcd, about 25 minutes; writes docs/reference/performance.md
+	@PYTHONPATH=tests:benchmarks $(BIN)/python -m compare etcd values neighbours --write
 
 bench-regions: setup-dev ## compare with etcd across regions, about five minutes; needs root; writes benchmarks/reports/regions.md
 	@PYTHONPATH=tests:benchmarks $(BIN)/python -m compare regions --write
@@ -124,7 +124,7 @@ bench-edits: setup-dev ## compare edits with puts and pycrdt, about five minutes
 bench-limits: setup-dev ## check the limits on pauses and other times, or ONLY=cli; needs an idle Debian, as root
 	@PYTHONPATH=tests $(BIN)/python benchmarks/speed_limits.py $(ONLY)
 
-bench-all: bench ## bench, and the other measurements of speed, about half an hour; writes benchmarks/results and the pages
+bench-all: bench ## bench, and the other measurements of speed, about 40 minutes; writes benchmarks/results and the pages
 	@PYTHONPATH=tests:benchmarks $(BIN)/python -m compare lists python cometbft --write
 	@$(BIN)/python benchmarks/targets.py --write
 	@PYTHONPATH=tests $(BIN)/python benchmarks/load/slow_links.py

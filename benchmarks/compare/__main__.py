@@ -12,7 +12,7 @@ import os
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from itertools import product
 from pathlib import Path
 from typing import Final, TypeVar
@@ -22,17 +22,19 @@ import grpc
 from compare import goal, loads, regions, results, targets
 from compare.everyday import LOADS
 from compare.large import DELETES, LISTS, Cost, Store
-from compare.page import COMET, DATACENTER, ETCD, GATEWAY, INTERNET
+from compare.neighbours import NEIGHBOURS
+from compare.page import COMET, DATACENTER, ETCD, GATEWAY, INTERNET, PBFT_GATEWAY
 from compare.rates import Rates
 from compare.systems import Comet, Dwcp, Etcd, System
 from compare.values import FULL_HISTORY, LARGER_VALUES, SMALL_QUOTA
 from dwcp_protocol.messages.records import DEFAULTS, Settings
 
-CASES: Final = LOADS | LISTS | DELETES | LARGER_VALUES | FULL_HISTORY
+CASES: Final = LOADS | LISTS | DELETES | LARGER_VALUES | FULL_HISTORY | NEIGHBOURS
 GROUPS: Final = {
     "etcd": (LOADS, ["pages"], DELETES),
     "values": (LARGER_VALUES, FULL_HISTORY),
     "lists": (LISTS,),
+    "neighbours": (NEIGHBOURS,),
 }
 """The cases of a part. Each group gets new clusters, which have no history to compact."""
 RATES: Final = {"python": (DATACENTER, ETCD), "cometbft": (INTERNET, COMET)}
@@ -51,9 +53,12 @@ async def start(
         return await stack.enter_context(closing(Etcd(directory))).start(tls=tls)
     if name == COMET:
         return await stack.enter_context(closing(Comet(directory))).start()
-    cluster = stack.enter_context(closing(Dwcp(directory, "pbft" if name == INTERNET else "raft")))
+    is_pbft = name in (INTERNET, PBFT_GATEWAY)
+    cluster = stack.enter_context(closing(Dwcp(directory, "pbft" if is_pbft else "raft")))
     system = await cluster.start(settings)
-    return await cluster.start_gateway(system, tls=tls) if name == GATEWAY else system
+    if name in (GATEWAY, PBFT_GATEWAY):
+        return replace(await cluster.start_gateway(system, tls=tls), name=name)
+    return system
 
 
 @contextmanager
@@ -78,7 +83,8 @@ def interleaved(systems: Sequence[T], rounds: int) -> Iterator[Sequence[T]]:
 def measure(cases: Sequence[str], options: argparse.Namespace) -> Iterator[Cost]:
     """Run all rounds of some cases. One that fails does not end the others."""
     settings = SMALL_QUOTA if FULL_HISTORY.keys() == set(cases) else DEFAULTS
-    with running((GATEWAY, ETCD), options.place, settings) as systems, ExitStack() as stack:
+    names = (GATEWAY, PBFT_GATEWAY, ETCD) if NEIGHBOURS.keys() >= set(cases) else (GATEWAY, ETCD)
+    with running(names, options.place, settings) as systems, ExitStack() as stack:
         stores = [
             stack.enter_context(closing(Store(system, options.scale, options.seconds)))
             for system in systems

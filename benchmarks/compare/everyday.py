@@ -9,10 +9,11 @@ import json
 import os
 import subprocess
 import time
+from contextlib import nullcontext
 from functools import partial
 from typing import Final
 
-from compare.large import SMALL_BYTES, Case, Cost, Store
+from compare.large import SMALL_BYTES, WRITE_PAUSE_S, Case, Cost, Store
 from support.peers.build import ensure
 
 KEYS: Final = 5000
@@ -31,8 +32,12 @@ def send(
     keys: int = KEYS,
     value_bytes: int = SMALL_BYTES,
     seconds: float | None = None,
+    has_neighbour: bool = False,
 ) -> None:
-    """Send one of the Go program's loads, and record its cost."""
+    """Send one of the Go program's loads, and record its cost.
+
+    With `has_neighbour`, the store's other client writes meanwhile.
+    """
     if seconds is None:
         seconds = PERIODIC_S if load == "renew" else store.load_s
     system = store.system
@@ -53,9 +58,10 @@ def send(
         program.stdout.readline()
         before_s = system.cpu_s()
         began_s = time.perf_counter()
-        line = program.stdout.readline()
+        with store.beside_writes(cost, WRITE_PAUSE_S) if has_neighbour else nullcontext():
+            line = program.stdout.readline()
+            took_s = time.perf_counter() - began_s
         used_s = system.cpu_s() - before_s
-        took_s = time.perf_counter() - began_s
     assert program.returncode == 0, "the load program has failed"
     result = json.loads(line)
     assert result["operations"], "no operation has completed"
@@ -63,7 +69,7 @@ def send(
     cost.seconds = round(took_s, 3)
     cost.cpu_s = round(used_s / result["operations"], 8)
     cost.per_second = round(result["operations"] / took_s, 1)
-    cost.failed = result["failed"]
+    cost.failed += result["failed"]
     cost.leader_changes = store.term() - term
     if load != "renew":  # the client does not report how long a renewal took
         cost.p50_ms = result["p50_ms"]

@@ -49,7 +49,10 @@ class Cost:
     per_second: float = 0
     p50_ms: float = 0
     p99_ms: float = 0
+    median_write_s: float = 0
     slowest_write_s: float = 0
+    least_share: float = 0
+    """The rate of the slowest of several programs, divided by that of the fastest."""
     failed: int = 0
     leader_changes: int = 0
 
@@ -124,6 +127,11 @@ class Store:
             self._filled.add(prefix)
         return prefix
 
+    @property
+    def filled_count(self) -> int:
+        """How many prefixes `fill_once` has filled."""
+        return len(self._filled)
+
     def wait_until_quiet(self) -> float:
         """Wait until the servers' background work has ended. Returns their processor time then."""
         for _ in range(int(QUIET_WAIT_S_MAX / QUIET_S)):
@@ -148,8 +156,9 @@ class Store:
         self._pipe.send(pause_s)
         yield
         self._pipe.send(None)
-        slowest_s, failed = self._pipe.recv()
-        cost.slowest_write_s = round(slowest_s, 4)
+        writes_s, failed = self._pipe.recv()
+        cost.median_write_s = round(median(writes_s), 4)
+        cost.slowest_write_s = round(max(writes_s), 4)
         cost.failed += failed
         cost.leader_changes = self.term() - term
 
@@ -172,7 +181,7 @@ def _write(system: System, pipe: Connection) -> None:
         pipe.send(None)
         while True:
             pause_s = pipe.recv()
-            slowest_s = 0.0
+            writes_s = []
             failed = 0
             while True:
                 began_s = time.perf_counter()
@@ -180,11 +189,11 @@ def _write(system: System, pipe: Connection) -> None:
                     put(request, timeout=WRITE_TIMEOUT_S)
                 except grpc.RpcError:
                     failed += 1
-                slowest_s = max(slowest_s, time.perf_counter() - began_s)
+                writes_s.append(time.perf_counter() - began_s)
                 if pipe.poll(pause_s):
                     break
             pipe.recv()
-            pipe.send((slowest_s, failed))
+            pipe.send((writes_s, failed))
 
 
 @contextmanager

@@ -13,6 +13,7 @@ from compare.tables import Run, head, row, source, values
 from dwcp_sim.page import between, rewritten
 
 GATEWAY: Final = "DWCP gateway"
+PBFT_GATEWAY: Final = "DWCP gateway with PBFT"
 DATACENTER: Final = "DWCP Datacenter"
 INTERNET: Final = "DWCP Internet"
 ETCD: Final = regions_page.ETCD
@@ -43,6 +44,8 @@ def generated(root: Path, runs: Runs) -> dict[Path, str]:
         RELIABILITY: {"liars": worst_liar((root / LIARS).read_text())},
     }
     blocks[PERFORMANCE]["values"] = _larger_values(runs["values"]) if "values" in runs else ()
+    neighbours = runs.get("neighbours")
+    blocks[PERFORMANCE]["neighbours"] = _neighbours(neighbours) if neighbours else ()
     if modes := runs.get("modes"):
         blocks["README.md"]["modes"] = modes_page.overview(modes)
         blocks[PERFORMANCE]["modes"] = modes_page.details(modes)
@@ -206,6 +209,20 @@ def _loads(run: Run) -> Iterator[str]:
 
 def _larger_values(run: Run) -> Iterator[str]:
     yield from _loads(run)
+    yield ""
+    yield f"This table is from a separate run of {run['rounds']} rounds: {source(run)}."
+
+
+def _neighbours(run: Run) -> Iterator[str]:
+    systems = (GATEWAY, PBFT_GATEWAY, ETCD)
+    yield from head("beside", "the quiet put, ms", "the neighbour's keys or events a second")
+    for case, (words, _) in run["cases"].items():
+        cells = []
+        for field, factor in (("median_write_s", 1000), ("per_second", 1)):
+            medians = [_median(run, field, system=name, case=case) * factor for name in systems]
+            texts = (f"{value:,.0f}" if value else NO_FIGURE for value in medians)
+            cells.append(" / ".join(texts) if any(medians) else "")
+        yield row(words + (" (calls failed)" if _has_failed(run, case) else ""), *cells)
     yield ""
     yield f"This table is from a separate run of {run['rounds']} rounds: {source(run)}."
 

@@ -7,7 +7,7 @@ from statistics import median
 
 from compare.large import Case, Cost
 from compare.loads import Figure
-from compare.page import COMET, DATACENTER, ETCD, GATEWAY, INTERNET
+from compare.page import COMET, DATACENTER, ETCD, GATEWAY, INTERNET, PBFT_GATEWAY
 from compare.regions_page import DWCP, ratio_away
 from compare.results import TargetResult
 from compare.tables import Run
@@ -18,7 +18,7 @@ Load = tuple[str, str, int]
 
 def of_cases(costs: Sequence[Cost], cases: Mapping[str, Case]) -> Iterator[TargetResult]:
     """The ratio of each case, and the worst that other clients noticed."""
-    ours = [cost for cost in costs if cost.system == GATEWAY]
+    ours = [cost for cost in costs if cost.system in (GATEWAY, PBFT_GATEWAY)]
     slowest_s = 0.0
     for name in dict.fromkeys(cost.case for cost in ours):
         case = cases[name]
@@ -36,6 +36,9 @@ def of_cases(costs: Sequence[Cost], cases: Mapping[str, Case]) -> Iterator[Targe
     if slowest_s:  # only some cases have another client
         words = "another client's slowest write in the worst case, s"
         yield TargetResult(words, slowest_s, "at most", 0.25)
+    if shares := [cost.least_share for cost in ours if cost.least_share]:
+        words = "four importers: the slowest one's rate / the fastest one's"
+        yield TargetResult(words, median(shares), "at least", 0.8)
     yield TargetResult("failed calls, all rounds", sum(cost.failed for cost in ours), "at most", 0)
     leader_changes = sum(cost.leader_changes for cost in ours)
     yield TargetResult("leader changes, all rounds", leader_changes, "at most", 0)

@@ -28,6 +28,8 @@ const (
 	warmUp   = 500 * time.Millisecond
 	leaseTTL = 10 * time.Second
 	pageKeys = 10
+	// The keys of a transaction, which is etcd's limit. An operation of a watch has as many events.
+	batchKeys = 128
 )
 
 var (
@@ -49,7 +51,7 @@ type operation func(ctx context.Context) error
 
 var loads = map[string]load{
 	"put": puts, "compare": compareAndPut, "get": gets, "mixed": mostlyGets,
-	"range": ranges, "renew": renewals, "lock": lock,
+	"range": ranges, "renew": renewals, "lock": lock, "batch": batches, "replay": replays,
 }
 
 func must[T any](value T, err error) T {
@@ -74,6 +76,47 @@ func puts(client *clientv3.Client, _ int) operation {
 func put() clientv3.Op {
 	key, value := anyKey()
 	return clientv3.OpPut(key, value)
+}
+
+func batches(client *clientv3.Client, _ int) operation {
+	return func(ctx context.Context) error {
+		var steps []clientv3.Op
+		for _, kv := range stored.Kvs[rand.N(len(stored.Kvs)-batchKeys):][:batchKeys] {
+			steps = append(steps, clientv3.OpPut(string(kv.Key), string(kv.Value)))
+		}
+		_, err := client.Txn(ctx).Then(steps...).Commit()
+		return err
+	}
+}
+
+// A watch reads the events that have created the keys, again and again. Nobody may write them.
+func replays(client *clientv3.Client, _ int) operation {
+	first := stored.Header.Revision
+	for _, kv := range stored.Kvs {
+		first = min(first, kv.CreateRevision)
+	}
+	var responses clientv3.WatchChan
+	cancel := func() {}
+	missing, uncounted := 0, 0
+	return func(context.Context) error {
+		for uncounted < batchKeys && running.Err() == nil {
+			if missing == 0 {
+				cancel()
+				var ctx context.Context
+				ctx, cancel = context.WithCancel(running)
+				responses = client.Watch(ctx, *prefix, clientv3.WithPrefix(), clientv3.WithRev(first))
+				missing = len(stored.Kvs)
+			}
+			response := <-responses
+			if response.Err() != nil && running.Err() == nil {
+				return response.Err()
+			}
+			missing -= len(response.Events)
+			uncounted += len(response.Events)
+		}
+		uncounted -= batchKeys
+		return nil
+	}
 }
 
 // Kubernetes updates an object like this. Each caller has its own keys, so no comparison may fail.
