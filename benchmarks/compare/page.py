@@ -215,10 +215,12 @@ def _larger_values(run: Run) -> Iterator[str]:
 
 def _neighbours(run: Run) -> Iterator[str]:
     systems = (GATEWAY, PBFT_GATEWAY, ETCD)
-    yield from head("beside", "the quiet put, ms", "the neighbour's keys or events a second")
+    columns = (("median_write_s", 1000), ("slowest_write_s", 1000), ("per_second", 1))
+    rate = "the neighbour's keys or events a second"
+    yield from head("beside", "the median put, ms", "the slowest put, ms", rate)
     for case, (words, _) in run["cases"].items():
         cells = []
-        for field, factor in (("median_write_s", 1000), ("per_second", 1)):
+        for field, factor in columns:
             medians = [_median(run, field, system=name, case=case) * factor for name in systems]
             texts = (f"{value:,.0f}" if value else NO_FIGURE for value in medians)
             cells.append(" / ".join(texts) if any(medians) else "")

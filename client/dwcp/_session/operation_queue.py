@@ -23,7 +23,7 @@ import re
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import lru_cache
+from functools import lru_cache, partial
 from math import inf
 from typing import Final, TypeVar, get_args
 
@@ -75,7 +75,7 @@ WAIT_MS_MAX: Final = 500
 OVERLOAD_MS: Final = 2000
 """An owner stops being overloaded when none of its calls has been refused for this long."""
 OVERTAKING_MAX: Final = 3
-"""How many requests of quiet callers may be in flight beside the window."""
+"""How many requests may be in flight beside the window. Vital calls get one more."""
 LINES_REMEMBERED_MAX: Final = 4096
 OVERLOADED: Final = "the cluster is overloaded, and this call was not executed: try again later"
 _PLAIN: Final = (PutRequest, RangeRequest, TxnRequest, LeaseKeepAliveRequest)
@@ -223,12 +223,11 @@ class OperationQueue:
         self.groups: dict[int, Group] = {}
         """The waiting groups by ticket. Only this class changes them."""
         self._turns: NestedFairQueue[Party, int, int] = NestedFairQueue()
-        self._line_sizes: Counter[Line] = Counter()
-        """How many groups wait in each line that has any."""
         self._quiet = QuietLines()
-        self._favored: dict[Line, None] = {}
-        """The waiting lines that are quiet or vital, in order of arrival."""
-        self._overloaded: Allowance[Owner | None] = Allowance(1, 0, wait_ms_max=OVERLOAD_MS)
+        self._vital_lines: dict[Line, None] = {}
+        self._quiet_lines: dict[Line, None] = {}
+        """The waiting lines that may overtake, in order of arrival."""
+        self._overloaded: Allowance[Party] = Allowance(1, 0, wait_ms_max=OVERLOAD_MS)
         self._operations = 0
         self._bytes = 0
         self._weight_bytes = 0
@@ -254,7 +253,7 @@ class OperationQueue:
     @property
     def has_vital(self) -> bool:
         """True if the queue contains a vital call, such as a lease renewal."""
-        return any(line.party.is_vital for line in self._favored)
+        return bool(self._vital_lines)
 
     @property
     def load(self) -> tuple[float, int, int]:
@@ -268,21 +267,24 @@ class OperationQueue:
         return len(self.groups), len(self.window.sent), self.due_ms
 
     def check_room(self, owner: Owner | None, now_ms: int) -> None:
-        """Raise Busy if this owner's line is too long. Vital calls skip this check."""
+        """Raise Busy if this owner's backlog is too long. Vital calls skip this check."""
         self._now_ms = max(self._now_ms, now_ms)
-        if not (own := self._turns.line(*_line_of(owner, is_vital=False))):
+        line = _line_of(owner, is_vital=False)
+        if (own := self._turns.owners.get(line.party)) is None:
             return
-        oldest = self.groups[own[0]]
+        tickets = own.lines.get(line.connection) or next(iter(own.lines.values()))
+        oldest = self.groups[tickets[0]]
         waited_ms = self._waited_ms(oldest)
-        if self._overloaded.wait_ms(owner, self._now_ms):
-            # Also limit the size of the line. A flood of calls could fill the queue before the
+        if self._overloaded.wait_ms(line.party, self._now_ms):
+            # Also limit the size of the backlog. A flood of calls could fill the queue before the
             # oldest call has waited for `WAIT_MS_MAX`.
-            share_bytes = self.window.size_bytes / len(self._line_sizes)
+            share_bytes = self.window.size_bytes / len(self._turns.owners)
             is_full = waited_ms > WAIT_MS_MAX or len(own) * oldest.weight_bytes > share_bytes
         else:
             is_full = waited_ms > WAIT_MS_MAX and 0 < oldest.timeout_ms < 2 * waited_ms
-        if is_full:
-            self._overloaded.charge(owner, inf, self._now_ms)
+        # A quiet program must not be refused because a busy one has the same address.
+        if is_full and not self._is_quiet(line):
+            self._overloaded.charge(line.party, inf, self._now_ms)
             raise Busy(OVERLOADED)
 
     def add(self, group: Group) -> None:
@@ -293,10 +295,11 @@ class OperationQueue:
         group.weight_bytes = group.size_bytes + execution_bytes(group.operations)
         if not is_vital:
             self.check_room(group.owner, group.began_ms)
-        # One owner must not lock out the others by filling the queue. So a line with less than its
+        # One owner must not lock out the others by filling the queue. So one with less than its
         # fair share of the groups can still add to a full queue, up to twice the queue's limits.
-        lines = self._line_sizes
-        is_below_share = lines[group.line] * (len(lines) + 1) < len(self.groups)
+        parties = self._turns.owners
+        own = parties.get(group.line.party, ())
+        is_below_share = len(own) * (len(parties) + 1) < len(self.groups)
         factor = 2 if is_below_share else 1
         if (
             self._operations + len(group.encoded) > factor * limits.waiting_operations_max
@@ -331,7 +334,7 @@ class OperationQueue:
         # If a caller cancels after a long wait, it has probably timed out. Treat that as a sign of
         # overload.
         if self._waited_ms(group) > WAIT_MS_MAX:
-            self._overloaded.charge(group.owner, inf, self._now_ms)
+            self._overloaded.charge(group.line.party, inf, self._now_ms)
         return not group.done
 
     def fold(
@@ -356,10 +359,11 @@ class OperationQueue:
         is_only_request = not (self.window.sent or self._is_crowded)
         fits = is_only_request or self._weight_bytes <= 1.5 * room_bytes
         is_plain = self._operations <= count_max and self._bytes <= self._limits.envelope_bytes_max
-        has_order = self._has_backlog or self._favored or len(self._turns.owners) > 1
+        has_order = self._has_backlog or self._quiet_lines or len(self._turns.owners) > 1
         if overtaking_line is not None:
             room_bytes = REQUEST_BYTES_MAX if overtaking_line.party.is_vital else LIGHT_BYTES_MAX
-            taken = self._take(self._next_overtaking, room_bytes, count_max, outcomes)
+            next_group = partial(self._next_overtaking, overtaking_line.party.is_vital)
+            taken = self._take(next_group, room_bytes, count_max, outcomes)
         elif fits and is_plain and not has_order:
             taken = self.drain()  # the usual case, and much faster
         else:
@@ -375,8 +379,8 @@ class OperationQueue:
         """Take all groups."""
         taken = list(self.groups.values())
         self._turns = NestedFairQueue()
-        self._line_sizes.clear()
-        self._favored.clear()
+        self._vital_lines.clear()
+        self._quiet_lines.clear()
         self.groups.clear()
         self._operations = self._bytes = self._weight_bytes = 0
         return taken
@@ -440,34 +444,42 @@ class OperationQueue:
     def _next_in_turn(self) -> Group | None:
         return self.groups[self._turns.peek()] if self.groups else None
 
-    def _next_overtaking(self) -> Group | None:
+    def _next_overtaking(self, is_vital: bool) -> Group | None:
+        """Vital calls share no request with others, whose results could be large."""
         line = self._overtaking_line()
-        return None if line is None else self.groups[self._turns.line(*line)[0]]
+        if line is None or line.party.is_vital != is_vital:
+            return None
+        return self.groups[self._turns.line(*line)[0]]
 
     def _overtaking_line(self) -> Line | None:
-        if not self._favored or len(self.window.overtaking) >= OVERTAKING_MAX:
+        if not (self._vital_lines or self._quiet_lines):
             return None
         is_stuck = not self._room_bytes()
         if not is_stuck and self.window.used_bytes <= LIGHT_BYTES_MAX:
             return None  # there is nothing to overtake
-        for line in self._favored:
-            if is_stuck and line.party.is_vital:
+        count = len(self.window.overtaking)
+        for line in self._vital_lines if count <= OVERTAKING_MAX else ():
+            if is_stuck or self._is_quiet(line):
                 return line
-            oldest = self.groups[self._turns.line(*line)[0]]
-            is_light = self._line_sizes[line] * oldest.weight_bytes <= LIGHT_BYTES_MAX
-            if is_light and line in self._quiet:
-                return line
-        return None
+        quiet_lines = self._quiet_lines if count < OVERTAKING_MAX else ()
+        return next(filter(self._is_quiet, quiet_lines), None)
+
+    def _is_quiet(self, line: Line) -> bool:
+        """True if a line has sent little, and its waiting calls fit into a light request."""
+        tickets = self._turns.line(*line)
+        weight_bytes = len(tickets) * self.groups[tickets[0]].weight_bytes if tickets else 0
+        return weight_bytes <= LIGHT_BYTES_MAX and line in self._quiet
 
     def _put(self, group: Group, *, is_urgent: bool = False) -> None:
         line = group.line
         if group.due_ms < self.due_ms or not self.groups:
             self.due_ms = group.due_ms
-        if line not in self._line_sizes and (line.party.is_vital or line in self._quiet):
-            self._favored[line] = None
+        if line.party.is_vital:
+            self._vital_lines[line] = None
+        elif not self._turns.line(*line) and line in self._quiet:
+            self._quiet_lines[line] = None
         self.groups[group.ticket] = group
         self._turns.put(line.party, line.connection, group.ticket, is_urgent=is_urgent)
-        self._line_sizes[line] += 1
         self._operations += len(group.encoded)
         self._bytes += group.size_bytes
         self._weight_bytes += group.weight_bytes
@@ -476,10 +488,9 @@ class OperationQueue:
         line = group.line
         del self.groups[group.ticket]
         self._turns.remove(line.party, line.connection, group.ticket)
-        self._line_sizes[line] -= 1
-        if not self._line_sizes[line]:
-            del self._line_sizes[line]
-            self._favored.pop(line, None)
+        favored = self._vital_lines if line.party.is_vital else self._quiet_lines
+        if line in favored and not self._turns.line(*line):
+            del favored[line]
         self._operations -= len(group.encoded)
         self._bytes -= group.size_bytes
         self._weight_bytes -= group.weight_bytes
@@ -492,7 +503,7 @@ class OperationQueue:
         left_ms = group.began_ms + (group.timeout_ms or inf) - self._now_ms
         if left_ms > 2 * self.window.usual_ms or group.done or group.is_vital:
             return False
-        is_overloaded = self._overloaded.wait_ms(group.owner, self._now_ms) > 0
+        is_overloaded = self._overloaded.wait_ms(group.line.party, self._now_ms) > 0
         return is_overloaded and left_ms < self._waited_ms(group)
 
 

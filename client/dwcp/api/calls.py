@@ -604,6 +604,8 @@ class Calls:
     async def compact(self, revision: int, *, timeout_ms: int | None = None) -> Header:
         """Discard the history before a revision. The current values stay.
 
+        The members free the space afterwards, in the background.
+
         Args:
             revision: The oldest revision that can still be read or watched afterwards.
             timeout_ms: How long to wait, in milliseconds. None uses the client's `deadline_ms`.

@@ -65,7 +65,8 @@ members would pause at the same time to hash several megabytes.
 LARGE_HASHES_MAX: Final = 32_768
 """The maximum number of cached hashes of large records. They need about 10 MiB."""
 NEW_HASHES_MAX: Final = 65_536
-"""The maximum number of cached hashes of new records. They need about 8 MiB."""
+NEW_KEY_BYTES_MAX: Final = 256
+"""Limits the cached hashes of new records. They need at most about 25 MiB."""
 RANGE: Final = b"range/"
 LISTING: Final = b"listing/"
 """RANGE and LISTING are prefixes for the names of *nodes*. A node is a stored range or listing.
@@ -258,7 +259,9 @@ class RangeDigest:
             value = self._get(key)
             pending = self._unhashed.pop(key)  # so that no key counts twice after a failed read
             if value is not None:
-                hash_ = self._new_hashes[key] = record_hash(key, value)
+                hash_ = record_hash(key, value)
+                if len(key) <= NEW_KEY_BYTES_MAX:
+                    self._new_hashes[key] = hash_
                 pending.added.append(hash_)
                 pending.size_bytes += record_size(key, value)
 

@@ -196,8 +196,8 @@ def test_users_take_turns_if_members_defer_all_but_one_call() -> None:
 def test_a_few_requests_of_renewals_overtake_a_full_window() -> None:
     queue = OperationQueue(Limits(in_flight_max=1))
     sent = []
-    for ticket, template in enumerate((PUT, PUT, *[RENEWAL] * 5), start=1):
+    for ticket, template in enumerate((PUT, PUT, *[RENEWAL] * 6), start=1):
         queue.add(replace(template, ticket=ticket))
         if queue.may_send:
             sent += queue.fold(0, [])
-    assert [group.ticket for group in sent] == [1, 3, 4, 5]
+    assert [group.ticket for group in sent] == [1, 3, 4, 5, 6]

@@ -4,14 +4,23 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
+from contextlib import nullcontext
 from itertools import count, cycle
 
 import pytest
 from msgspec.structs import replace
 
-from dwcp._session.operation_queue import OVERTAKING_MAX, Group, Limits, OperationQueue, group_of
+from dwcp import errors
+from dwcp._session.operation_queue import (
+    OVERTAKING_MAX,
+    WAIT_MS_MAX,
+    Group,
+    Limits,
+    OperationQueue,
+    group_of,
+)
 from dwcp_protocol.limits import Owner
-from dwcp_protocol.messages.operations import LeaseKeepAliveRequest, PutRequest
+from dwcp_protocol.messages.operations import LeaseKeepAliveRequest, PutRequest, TxnRequest
 from dwcp_protocol.messages.weight import REQUEST_BYTES_MAX
 
 PUT = group_of(0, [PutRequest(b"k", bytes(256))])
@@ -104,3 +113,38 @@ def test_more_connections_gain_little() -> None:
     gateway.answer(100)
     assert gateway.answered[modest] >= 0.45 * gateway.answered.total()
     assert len(gateway.queue.window.overtaking) <= OVERTAKING_MAX
+
+
+def test_a_renewal_overtakes_even_if_quiet_transactions_keep_coming() -> None:
+    gateway = Gateway(connections("10.0.0.1", 1), 1000)
+    gateway.answer(10)
+    for owner in connections("10.0.0.2", 100):
+        gateway.call(owner, group_of(0, [TxnRequest(success=PUT.operations)]))
+    gateway.send()
+    ticket = gateway.call(Owner("address", "10.0.0.3", 1), RENEWAL)
+    assert [[group.ticket for group in groups] for groups in gateway.send()] == [[ticket]]
+
+
+def test_an_address_cannot_fill_the_queue_with_fresh_connections() -> None:
+    queue = OperationQueue(Limits(waiting_operations_max=10))
+    *owners, last = connections("10.0.0.1", 11)
+    for owner in owners:
+        queue.add(replace(PUT, ticket=owner.connection, owner=owner))
+    with pytest.raises(errors.Busy):
+        queue.add(replace(PUT, ticket=11, owner=last))
+    queue.add(replace(PUT, ticket=12, owner=Owner("address", "10.0.0.2", 1)))
+
+
+@pytest.mark.parametrize(("busy_connections", "is_refused"), [(2, False), (5000, True)])
+def test_overload_refuses_a_new_connection_only_if_such_connections_cause_it(
+    busy_connections: int, is_refused: bool
+) -> None:
+    owners = connections("10.0.0.1", busy_connections)
+    gateway = Gateway(owners, 5000)
+    gateway.answer(10)
+    gateway.queue.window.served_ms += 2 * WAIT_MS_MAX
+    assert gateway.queue.withdraw(next(iter(gateway.queue.groups))), "a caller gives up"
+    with pytest.raises(errors.Busy):
+        gateway.call(owners[0])
+    with pytest.raises(errors.Busy) if is_refused else nullcontext():
+        gateway.call(Owner("address", "10.0.0.1", 9999))

@@ -61,6 +61,8 @@ NEAR_PAGE_EVENTS: Final = 300
 """Pages are short, because each is one step for this member, and one for a gateway."""
 EVENTS_PER_MS: Final = 15
 """A distant client gets longer pages. With one page per round trip, it must keep up with writes."""
+SCANNED_PER_MATCH: Final = 8
+"""Skipping another key's event is this much cheaper than sending an event."""
 
 OnAnswer = Callable[[Answer], None]
 
@@ -76,7 +78,7 @@ class _WaitingPull:
     has_room: Callable[[], bool]
     since_s: float
     quiet: EventPosition
-    events_max: int
+    matches_max: int
     queued_as: Owner | None = None
     """The pull's owner in `_queue`: a client or a group of clients. None if it is not queued."""
 
@@ -144,9 +146,9 @@ class PendingPulls:
         room = shares_of(self._store.record).room(self._held, client, self._limits.pulls_max)
         if added > max(0, room):
             return False
-        events_max = max(NEAR_PAGE_EVENTS, EVENTS_PER_MS * round_trip_ms)
+        matches_max = max(NEAR_PAGE_EVENTS, EVENTS_PER_MS * round_trip_ms)
         waiting = _WaitingPull(
-            client, pull, request, answer, has_room, time.monotonic(), pull.after, events_max
+            client, pull, request, answer, has_room, time.monotonic(), pull.after, matches_max
         )
         if old and _question(old.pull) == _question(pull):
             # Continue where the old pull stopped. Scanning the same events again could fail,
@@ -286,7 +288,8 @@ class PendingPulls:
             self._store.key_store.keys,
             pull,
             bytes_max=self._limits.page_bytes_max,
-            events_max=min(waiting.events_max, self._limits.page_events_max),
+            events_max=min(SCANNED_PER_MATCH * waiting.matches_max, self._limits.page_events_max),
+            matches_max=waiting.matches_max,
             quiet=waiting.quiet,
             budget=PAGE_BUDGET,
             newest=certain,

@@ -79,14 +79,15 @@ def read_page(
     *,
     bytes_max: int,
     events_max: int,
+    matches_max: int = UNLIMITED,
     quiet: EventPosition = (0, 0),
     budget: int = UNLIMITED,
     newest: int | None = None,
 ) -> PulledEvents:
     """Find the next page of events for a pull.
 
-    The search stops early when it reaches `bytes_max`, `events_max` or the work limit `budget`. The
-    result's `upto` tells where it stopped, which can be in the middle of a revision.
+    The search stops early at `bytes_max`, `events_max`, `matches_max` or the work limit
+    `budget`. The result's `upto` tells where it stopped, which can be within a revision.
 
     If the caller already knows that no event matches up to some position, it passes that position
     as `quiet`, and the search starts there. Revisions after `newest` are ignored.
@@ -112,7 +113,8 @@ def read_page(
             matches.append(match)
             size_bytes += stored_bytes(match.kv)
             size_bytes += 0 if match.prev_kv is None else stored_bytes(match.prev_kv)
-        if size_bytes >= bytes_max or count >= events_max or keys.meter.used >= used_max:
+        is_full = size_bytes >= bytes_max or len(matches) >= matches_max
+        if is_full or count >= events_max or keys.meter.used >= used_max:
             return PulledEvents(upto=position, events=tuple(matches))
     return PulledEvents(upto=max(pull.after, (newest, LAST)), events=tuple(matches))
 
