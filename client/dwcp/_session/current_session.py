@@ -36,6 +36,13 @@ class CurrentSession:
         """After a failed attempt to open a session, the earliest time for the next attempt."""
         self._settled_ahead: set[int] = set()
         self._open_attempts = 0
+        self._revision: int | None = None
+
+    def follows_other_writes(self, revision_before: int, revision: int) -> bool:
+        """Note an answer's revisions. True if others have written since the previous answer."""
+        previous = revision_before if self._revision is None else self._revision
+        self._revision = max(previous, revision)
+        return revision_before > previous
 
     def begin_opening(self) -> None:
         """Note that a new session has been requested."""

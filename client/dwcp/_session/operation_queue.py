@@ -62,7 +62,13 @@ from dwcp_protocol.messages.operations import (
     nests_too_deep,
 )
 from dwcp_protocol.messages.reasons import Reason, sentence
-from dwcp_protocol.messages.weight import LIGHT_BYTES_MAX, REQUEST_BYTES_MAX, execution_bytes
+from dwcp_protocol.messages.weight import (
+    CONTENDED_MS,
+    LIGHT_BYTES_MAX,
+    LONG_REQUEST_BYTES,
+    SHORT_REQUEST_BYTES,
+    execution_bytes,
+)
 
 ENVELOPE_OVERHEAD_BYTES: Final = 256
 """An upper bound for the size of an envelope, not counting its operations.
@@ -99,7 +105,7 @@ class Limits(Struct, frozen=True):
         window: While envelope number N is unanswered, the client does not send envelope number
             N + `window`. At most 64, because members keep only 64 replies for each session.
         envelope_operations_max: How many operations from concurrent calls may share an envelope.
-            An envelope holds fewer if they are expensive, for example about 130 small puts.
+            An envelope holds fewer if they are expensive, or if other programs write too.
         envelope_bytes_max: The same limit in encoded bytes. A larger call is sent alone.
         waiting_operations_max: How many operations may wait to be sent. Beyond this limit, new
             calls raise `Busy`.
@@ -232,6 +238,7 @@ class OperationQueue:
         self._bytes = 0
         self._weight_bytes = 0
         self._now_ms = 0
+        self._neighbour_ms = -inf
         self._has_backlog = False
         """True if `fold` must pick the groups one by one, instead of taking the whole queue.
 
@@ -262,9 +269,14 @@ class OperationQueue:
         The pacer delays a request to collect more calls. If the next request must not wait, this
         property returns values that make the pacer send it at once.
         """
-        if self._is_crowded or self.may_overtake:
+        full_bytes = min(self.window.size_bytes / 2, self._limits.envelope_bytes_max)
+        if self._weight_bytes >= full_bytes or self.may_overtake:
             return inf, 0, 0
         return len(self.groups), len(self.window.sent), self.due_ms
+
+    def note_neighbour(self, now_ms: int) -> None:
+        """Note that somebody else writes too. Requests are then short, so as not to delay them."""
+        self._neighbour_ms = now_ms
 
     def check_room(self, owner: Owner | None, now_ms: int) -> None:
         """Raise Busy if this owner's backlog is too long. Vital calls skip this check."""
@@ -354,14 +366,12 @@ class OperationQueue:
         count_max = count_max or self._limits.envelope_operations_max
         overtaking_line = self._overtaking_line()
         room_bytes = self._room_bytes()
-        # Don't leave a few calls behind, and don't split the only request of callers in a loop.
-        # Either would cost a log entry more in each of their rounds.
-        is_only_request = not (self.window.sent or self._is_crowded)
-        fits = is_only_request or self._weight_bytes <= 1.5 * room_bytes
+        # Don't leave a few calls behind. They would need a request of their own.
+        fits = self._weight_bytes <= 1.5 * room_bytes
         is_plain = self._operations <= count_max and self._bytes <= self._limits.envelope_bytes_max
         has_order = self._has_backlog or self._quiet_lines or len(self._turns.owners) > 1
         if overtaking_line is not None:
-            room_bytes = REQUEST_BYTES_MAX if overtaking_line.party.is_vital else LIGHT_BYTES_MAX
+            room_bytes = SHORT_REQUEST_BYTES if overtaking_line.party.is_vital else LIGHT_BYTES_MAX
             next_group = partial(self._next_overtaking, overtaking_line.party.is_vital)
             taken = self._take(next_group, room_bytes, count_max, outcomes)
         elif fits and is_plain and not has_order:
@@ -429,17 +439,17 @@ class OperationQueue:
             self._quiet.add(weights_bytes)
         if overtakes:
             self.window.overtaking.add(groups[0].ticket)
+            self.note_neighbour(self._now_ms)
         else:
             size_bytes = sum([group.size_bytes for group in groups])
             self.window.add(groups[0].ticket, weight_bytes, size_bytes, self._now_ms)
 
-    @property
-    def _is_crowded(self) -> bool:
-        full_bytes = min(self.window.size_bytes / 2, self._limits.envelope_bytes_max)
-        return self._weight_bytes >= full_bytes
-
     def _room_bytes(self) -> float:
-        return self.window.room_bytes if len(self.window.sent) < self._limits.in_flight_max else 0
+        if len(self.window.sent) >= self._limits.in_flight_max:
+            return 0
+        has_neighbour = self._now_ms - self._neighbour_ms < CONTENDED_MS
+        request_bytes = SHORT_REQUEST_BYTES if has_neighbour else LONG_REQUEST_BYTES
+        return min(self.window.room_bytes, request_bytes)
 
     def _next_in_turn(self) -> Group | None:
         return self.groups[self._turns.peek()] if self.groups else None

@@ -14,8 +14,6 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from dwcp_protocol.messages.weight import REQUEST_BYTES_MAX
-
 BYTES_MIN: Final = 4096
 INITIAL_BYTES: Final = 128 * 1024
 """The window starts small, because the link may be slow. It grows with each quick answer."""
@@ -69,7 +67,7 @@ class SendWindow:
         """How heavy the next request may be, or 0 if the window is full."""
         if self.used_bytes + BYTES_MIN <= self.size_bytes:
             # The last request may exceed the window, so keep each well below it.
-            return min(max(self.size_bytes / 4, BYTES_MIN), REQUEST_BYTES_MAX)
+            return max(self.size_bytes / 4, BYTES_MIN)
         if len(self.sent) >= LARGE_IN_FLIGHT:
             return 0
         size_bytes = sum([sent.size_bytes for sent in self.sent.values()])

@@ -669,6 +669,8 @@ class SessionCore:
             self._settle(pending, now_ms)
             results = results_of(answer.results)
             revision_before = answer.revision - sum(map(writes, results or ()))
+            if self._session.follows_other_writes(revision_before, answer.revision):
+                self._waiting.note_neighbour(now_ms)
             self.checker.history.check_envelope(pending.seen, answer.index, revision_before)
             self.checker.history.advance(answer.revision, answer.index)
             if pending.session == 0:

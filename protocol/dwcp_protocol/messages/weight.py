@@ -24,11 +24,14 @@ WRITE_BYTES: Final = 1500
 LOOKUP_BYTES: Final = 300
 LIGHT_BYTES_MAX: Final = 16 * 1024
 """A request up to this weight is *light*: it costs less than agreeing on a log entry does."""
-REQUEST_BYTES_MAX: Final = 224 * 1024
-"""A client combines calls up to this weight. Nothing can overtake a request that has begun."""
-SHORT_ENTRY_BYTES: Final = REQUEST_BYTES_MAX // 2
-LONG_ENTRY_BYTES: Final = 5 * REQUEST_BYTES_MAX // 2
-"""A log entry takes requests until it has one of these weights: one or three full requests."""
+SHORT_REQUEST_BYTES: Final = 224 * 1024
+LONG_REQUEST_BYTES: Final = 4 * SHORT_REQUEST_BYTES
+"""A client combines calls up to one of these weights."""
+SHORT_ENTRY_BYTES: Final = SHORT_REQUEST_BYTES // 2
+LONG_ENTRY_BYTES: Final = 5 * SHORT_REQUEST_BYTES // 2
+"""A log entry takes requests until it has one of these weights: one or three short requests."""
+CONTENDED_MS: Final = 1000
+"""Requests and entries stay short for this long after a sign that somebody else is waiting."""
 _LOOKUPS: Final = {LeaseKeepAliveRequest, LeaseTimeToLiveRequest, StatusRequest}
 
 

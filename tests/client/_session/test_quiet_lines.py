@@ -21,7 +21,7 @@ from dwcp._session.operation_queue import (
 )
 from dwcp_protocol.limits import Owner
 from dwcp_protocol.messages.operations import LeaseKeepAliveRequest, PutRequest, TxnRequest
-from dwcp_protocol.messages.weight import REQUEST_BYTES_MAX
+from dwcp_protocol.messages.weight import SHORT_REQUEST_BYTES
 
 PUT = group_of(0, [PutRequest(b"k", bytes(256))])
 RENEWAL = group_of(0, [LeaseKeepAliveRequest(1)])
@@ -39,7 +39,7 @@ class Gateway:
         self.in_flight: list[tuple[Group, ...]] = []
         self.answered = Counter[Owner | None]()
         self._tickets = count(1)
-        self._now_ms = 0
+        self.now_ms = 0
         for _, owner in zip(range(callers), cycle(owners), strict=False):
             self.call(owner)
         self.send()
@@ -52,7 +52,7 @@ class Gateway:
     def send(self) -> list[tuple[Group, ...]]:
         sent = []
         while self.queue.may_send:
-            sent.append(self.queue.fold(self._now_ms, []))
+            sent.append(self.queue.fold(self.now_ms, []))
         self.in_flight += sent
         return sent
 
@@ -60,8 +60,8 @@ class Gateway:
         """The cluster executes ten puts in each millisecond, in the order in which they came."""
         for _ in range(requests):
             groups = self.in_flight.pop(0)
-            self._now_ms += 1 + len(groups) // 10
-            self.queue.window.remove(groups[0].ticket, self._now_ms)
+            self.now_ms += 1 + len(groups) // 10
+            self.queue.window.remove(groups[0].ticket, self.now_ms)
             for group in groups:
                 self.answered[group.owner] += 1
                 self.call(group.owner)
@@ -99,11 +99,12 @@ def test_a_quiet_call_leaves_at_once_and_alone(
 def test_similar_callers_share_short_requests(owners: list[Owner]) -> None:
     gateway = Gateway(owners, 5000)
     for _ in range(40):
+        gateway.queue.note_neighbour(gateway.now_ms)
         gateway.answer(1)
         assert not gateway.queue.window.overtaking
     for groups in gateway.in_flight:
         weight_bytes = sum(group.weight_bytes for group in groups)
-        assert REQUEST_BYTES_MAX / 2 <= weight_bytes <= 1.5 * REQUEST_BYTES_MAX
+        assert SHORT_REQUEST_BYTES / 2 <= weight_bytes <= 1.5 * SHORT_REQUEST_BYTES
 
 
 def test_more_connections_gain_little() -> None:

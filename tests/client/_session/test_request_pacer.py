@@ -11,6 +11,7 @@ from dwcp._session.request_pacer import FULL_ENVELOPE, READING_MS_MAX, RequestPa
 from dwcp.kv.results import Answered
 from dwcp_protocol.messages.envelope import Envelope
 from dwcp_protocol.messages.operations import PutResponse
+from dwcp_protocol.messages.weight import CONTENDED_MS
 from dwcp_runtime.identity import Ed25519Signer, Ed25519Verifier
 from support.client.sessions import answer, body_of, opened, put
 from support.client.world import World
@@ -90,20 +91,26 @@ def test_callers_in_a_loop_share_one_envelope() -> None:
     assert [len(body_of(envelope).operations) for _, envelope in world.sends[-10:]] == [16] * 10
 
 
-def test_many_callers_fill_a_few_envelopes_that_are_in_flight_together() -> None:
+@pytest.mark.parametrize(("other_writes", "size_max"), [(0, FULL_ENVELOPE), (1, 170)])
+def test_many_callers_fill_envelopes_that_are_short_only_if_others_write(
+    other_writes: int, size_max: int
+) -> None:
     world = opened(Limits())
+    revision = 1000
+    for index, callers in enumerate((30, 60), start=1000):
+        for number in range(callers):
+            world.submit(put(number))
+        world.now_ms += CONTENDED_MS
+        for envelope in dict.fromkeys(envelope for _, envelope in world.poll()):
+            results = [PutResponse()] * len(body_of(envelope).operations)
+            revision += len(results) + other_writes
+            answer(world, envelope, *results, members=(0, 1), index=index, revision=revision)
+        world.poll()
     before = len(world.sends)
-    ask(world, 1000)
-    for _ in range(3):
-        sent = [envelope for _, envelope in world.sends[before:]]
-        before = len(world.sends)
-        for envelope in dict.fromkeys(sent):
-            reply(world, envelope)
     ask(world, 1000)
     sizes = [len(body_of(envelope).operations) for _, envelope in world.sends[before:]]
     assert sum(sizes) > 1000 - FULL_ENVELOPE
-    assert max(sizes) <= FULL_ENVELOPE
-    assert len(sizes) < 10
+    assert max(sizes) == size_max
 
 
 def test_an_envelope_waits_only_briefly_for_callers_that_do_not_return() -> None:

@@ -25,10 +25,14 @@ def body_of(envelope: Envelope) -> EnvelopeBody:
     return decode_body(envelope.body)
 
 
-def answer(world: World, envelope: Envelope, *content: Result, members: tuple[int, ...]) -> None:
+def answer(
+    world: World, envelope: Envelope, *content: Result, members: tuple[int, ...], **position: int
+) -> None:
+    """`position` can have the `index` and the `revision` of the answer."""
     packed = results(*content)
     for member in members:
-        world.receive(member, world.members.reply(member, envelope.digest(), content=packed))
+        reply = world.members.reply(member, envelope.digest(), content=packed, **position)
+        world.receive(member, reply)
 
 
 def opening(world: World) -> Envelope:

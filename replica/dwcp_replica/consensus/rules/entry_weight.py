@@ -17,11 +17,14 @@ from __future__ import annotations
 
 from typing import Final
 
-from dwcp_protocol.messages.weight import LONG_ENTRY_BYTES, SHORT_ENTRY_BYTES, WRITE_BYTES
+from dwcp_protocol.messages.weight import (
+    CONTENDED_MS,
+    LONG_ENTRY_BYTES,
+    SHORT_ENTRY_BYTES,
+    WRITE_BYTES,
+)
 from dwcp_replica.consensus.core import Core
 
-QUIET_CALLER_MS: Final = 1000
-"""Entries stay short for this long after a light request has met a heavy one."""
 BYTES_PER_MS: Final = 12 * WRITE_BYTES
 """The weight that a fast member executes in a millisecond."""
 
@@ -35,7 +38,7 @@ def room_bytes(core: Core) -> int:
     in_flight_bytes = sum([pool.heavy_bytes(logged.requests) for logged in in_flight])
     has_room = in_flight_bytes < SHORT_ENTRY_BYTES + 2 * idle_bytes  # an entry needs two votes
     is_second = len(in_flight) == 1
-    if core.now_ms - pool.contended_ms < QUIET_CALLER_MS:
+    if core.now_ms - pool.contended_ms < CONTENDED_MS:
         may_propose = has_room or (is_second and pool.is_light_next)
         return SHORT_ENTRY_BYTES + idle_bytes if may_propose else 0
     if pool.queued_bytes >= LONG_ENTRY_BYTES:

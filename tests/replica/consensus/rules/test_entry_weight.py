@@ -15,8 +15,8 @@ from dwcp_protocol.messages.envelope import (
 )
 from dwcp_protocol.messages.operations import PutRequest
 from dwcp_protocol.messages.records import Protocol
+from dwcp_protocol.messages.weight import CONTENDED_MS
 from dwcp_replica.consensus.effects import Submit, Tick
-from dwcp_replica.consensus.rules.entry_weight import QUIET_CALLER_MS
 from support.consensus.conversation import WALL_MS, Conversation
 
 FULL = 150
@@ -71,7 +71,7 @@ def test_entries_are_short_only_while_a_quiet_caller_is_there(talk: Conversation
     talk.deliver()
     assert [len(entry) for entry in entries(talk)] == [1] * 8
 
-    talk.wait(QUIET_CALLER_MS)
+    talk.wait(CONTENDED_MS)
     for _ in range(7):
         submit(talk, 1, FULL)
     talk.deliver()
