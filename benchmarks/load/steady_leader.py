@@ -38,7 +38,7 @@ def start(cluster: Local, mode: str, trust: str) -> None:
     modes = {"Internet"} if mode == "Internet" else {"Datacenter", "Hybrid"}
     cluster.wait(
         f"one of the modes {modes}",
-        lambda: {member.get("mode") for member in cluster.status()["members"]} <= modes,
+        lambda: cluster.status()["mode"] in modes,
         timeout_s=120,
     )
 
