@@ -13,7 +13,6 @@ from dwcp_gateway.backends import Backends
 from dwcp_gateway.migrate.channel import GrpcChannel
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services.methods import METHODS, UNARY
-from dwcp_protocol.limits import Owner
 from support.client.inside import queue_of
 from support.gateway.guarded import cluster
 from support.gateway.harness import running, serving
@@ -72,7 +71,8 @@ async def test_the_queue_knows_the_user_and_the_deadline_of_a_call(tmp_path: Pat
         backend = await gateway.backends.choose("KV.Put", Caller(root))
         queue = queue_of(backend.client)
         await until(lambda: not queue.window.sent, what="nothing is in flight")
-        queue.window.sent.update(dict.fromkeys(range(-4, 0), (0, 0, 0)))  # no room
+        for ticket in range(-Limits().in_flight_max, 0):  # no room
+            queue.window.add(ticket, weight_bytes=0, size_bytes=0, now_ms=0)
         async with grpc.aio.insecure_channel(gateway.address) as channel:
             put = channel.unary_unary(METHODS["KV.Put"].path)
             call = put(REQUEST, timeout=backend.timeout_ms / 2000, metadata=(("token", root),))
@@ -80,7 +80,8 @@ async def test_the_queue_knows_the_user_and_the_deadline_of_a_call(tmp_path: Pat
                 lambda: any(waiting.owner for waiting in queue.groups.values()), what="it waits"
             )
             (group,) = (waiting for waiting in queue.groups.values() if waiting.owner)
-            assert group.owner == Owner("user", "root")
+            assert str(group.owner) == "user/root"
+            assert group.owner.connection
             assert 0 < group.timeout_ms < backend.timeout_ms
             call.cancel()
             await until(lambda: group.ticket not in queue.groups, what="it is dropped")
