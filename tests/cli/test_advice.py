@@ -134,7 +134,7 @@ NOT_FOLLOWED = {
     },
     "tests/cli/data/test_device.py": {
         "cli/data/device.py: device list",
-        "client/driver/driver.py: device list",
+        "client/driver/problems.py: device list",
     },
     "tests/cli/data/test_undo.py": {"maintenance/undo/room.py: compact"},
     "tests/cli/cluster/test_archive.py": {

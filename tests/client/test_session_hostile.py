@@ -225,5 +225,5 @@ def test_the_session_uses_no_clock_randomness_or_io(module: object) -> None:
         "msgspec",
         "typing",
     }
-    pure |= {"contextlib", "math", "re"}
+    pure |= {"contextlib", "functools", "math", "re"}
     assert imported <= pure
