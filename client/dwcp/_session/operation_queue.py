@@ -439,7 +439,8 @@ class OperationQueue:
             self._quiet.add(weights_bytes)
         if overtakes:
             self.window.overtaking.add(groups[0].ticket)
-            self.note_neighbour(self._now_ms)
+            if not groups[0].is_vital:
+                self.note_neighbour(self._now_ms)
         else:
             size_bytes = sum([group.size_bytes for group in groups])
             self.window.add(groups[0].ticket, weight_bytes, size_bytes, self._now_ms)

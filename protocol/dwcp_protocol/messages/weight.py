@@ -22,6 +22,8 @@ from dwcp_protocol.messages.operations import (
 WRITE_BYTES: Final = 1500
 """Writing a small key takes a cluster as long as handling this many bytes of a large value."""
 LOOKUP_BYTES: Final = 300
+TRANSACTION_DISCOUNT: Final = 3
+"""Operations within a transaction are this much cheaper. They share a call and a revision."""
 LIGHT_BYTES_MAX: Final = 16 * 1024
 """A request up to this weight is *light*: it costs less than agreeing on a log entry does."""
 SHORT_REQUEST_BYTES: Final = 224 * 1024
@@ -35,13 +37,19 @@ CONTENDED_MS: Final = 1000
 _LOOKUPS: Final = {LeaseKeepAliveRequest, LeaseTimeToLiveRequest, StatusRequest}
 
 
+def can_wait(operations: Iterable[Operation]) -> bool:
+    """True for lease renewals and health checks. They recur all day, and need no short entries."""
+    return _LOOKUPS.issuperset(map(type, operations))
+
+
 def execution_bytes(operations: Iterable[Operation]) -> int:
     """The weight of these operations without their size."""
     total_bytes = 0
     for operation in operations:
         if type(operation) is TxnRequest:
             branches = map(execution_bytes, (operation.success, operation.failure))
-            total_bytes += LOOKUP_BYTES * len(operation.compare) + max(branches)
+            inner_bytes = LOOKUP_BYTES * len(operation.compare) + max(branches)
+            total_bytes += WRITE_BYTES + inner_bytes // TRANSACTION_DISCOUNT
         elif type(operation) is RangeRequest:
             total_bytes += WRITE_BYTES if operation.range_end else LOOKUP_BYTES
         elif type(operation) in _LOOKUPS:

@@ -37,7 +37,7 @@ from dwcp_protocol.limits import NestedFairQueue, Owner
 from dwcp_protocol.messages.constants import MEMBER_REQUEST_BYTES_MAX
 from dwcp_protocol.messages.envelope import Envelope, decode_body
 from dwcp_protocol.messages.records import EpochRecord
-from dwcp_protocol.messages.weight import LIGHT_BYTES_MAX, WRITE_BYTES, execution_bytes
+from dwcp_protocol.messages.weight import LIGHT_BYTES_MAX, WRITE_BYTES, can_wait, execution_bytes
 from dwcp_replica.consensus.log.shares import shares_of
 
 PENDING_MAX: Final = 4096
@@ -82,23 +82,26 @@ class PendingRequest:
     owner: Owner
     line: _Line
     weight_bytes: int
+    can_wait: bool
 
 
 def heavy_bytes_of(envelope: Envelope) -> int:
     """How much of an entry's room a request takes. A light one takes none."""
-    line, weight_bytes = _weigh(envelope)
+    line, weight_bytes, _ = _weigh(envelope)
     return 0 if line.is_light else weight_bytes
 
 
-def _weigh(envelope: Envelope) -> tuple[_Line, int]:
+def _weigh(envelope: Envelope) -> tuple[_Line, int, bool]:
     session = 0
+    is_patient = True
     weight_bytes = len(envelope.body)
     with suppress(msgspec.DecodeError):  # the store will refuse the request, at little cost
         body = decode_body(envelope.body)
         session = body.session
         weight_bytes += execution_bytes(body.operations)
+        is_patient = can_wait(body.operations)
     line = _Line(session, is_light=weight_bytes <= LIGHT_BYTES_MAX)
-    return line, weight_bytes + SIGNATURES_BYTES
+    return line, weight_bytes + SIGNATURES_BYTES, is_patient
 
 
 @dataclass(slots=True)
@@ -155,7 +158,7 @@ class RequestPool:
         self.queued_bytes = 0
         """The weight of the requests that are not in the log."""
         self.light_ms = -inf
-        """When a client's light request last arrived."""
+        """When a client's light request last arrived, unless it can wait like a renewal."""
         self.contended_ms = -inf
         """When such a request last arrived while a heavy one was in the pool."""
         self._heavy_count = 0
@@ -256,7 +259,7 @@ class RequestPool:
         self._enqueue(request, request.line)
         if not request.line.is_light:
             self._heavy_count += 1
-        elif owner.kind != "member":
+        elif owner.kind != "member" and not request.can_wait:
             self.light_ms = now_ms
             if self._heavy_count:
                 self.contended_ms = now_ms
