@@ -230,11 +230,15 @@ class _AnswerWriter:
         self._frames: list[tuple[bytes, Answer | None]] = []
         self._closing: asyncio.Task[None] | None = None
         self._queued_bytes = 0
-        self.round_trip_ms = socket.round_trip_ms
         self.hash_only = False
         self._withheld = WithheldReplies()
         self.channel = ClientChannel(lambda: None, lambda _count: on_overflow())
         self.channel.connect(socket.send)
+
+    @property
+    def round_trip_ms(self) -> int:
+        """The round trip to the client."""
+        return self._socket.round_trip_ms
 
     @property
     def unsent_bytes(self) -> int:
@@ -364,6 +368,7 @@ class ConnectHandler:
         client: bytes,
     ) -> None:
         exempt(request)
+        socket.measure_round_trip()
         backlog = self._backlogs.setdefault(service.shares.owner(client), {})
         limits = self._host.limits
         sites = service.shares.sites

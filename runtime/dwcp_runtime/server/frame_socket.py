@@ -25,7 +25,7 @@ import asyncio
 import itertools
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from typing import Any, Final, cast
+from typing import Any, Final, NamedTuple, cast
 
 import aiohttp
 from aiohttp import WSCloseCode, WSMsgType, web
@@ -40,6 +40,14 @@ HELLO_BYTES_MAX: Final = 512
 """The limit for a connection's first frame."""
 READ_AHEAD_BYTES_MAX: Final = 4 * 1024 * 1024
 """Extra room for data that aiohttp and TLS read in advance. In practice they read far less."""
+TIMED_PINGS: Final = 6
+FIRST_PING_S: Final = 0.5
+"""Each further ping that measures the round trip waits twice as long."""
+
+
+class _TimedPing(NamedTuple):
+    data: bytes
+    sent_s: float
 
 
 class FrameSocket(asyncio.Protocol):
@@ -65,7 +73,8 @@ class FrameSocket(asyncio.Protocol):
         self.received_bytes = 0
         """The number of bytes that have arrived, including those of unfinished frames."""
         self.round_trip_ms = 0
-        """How long `receive_hello` has waited. Unlike TCP's figure, this includes any proxy."""
+        """The shortest wait for the hello or a pong. Unlike TCP's figure, it includes any proxy."""
+        self._timed_ping: _TimedPing | None = None
         self.close_reason = ""
         """The reason that the other side gave for closing the connection."""
         self.on_held: Callable[[int], None] | None = None
@@ -89,6 +98,7 @@ class FrameSocket(asyncio.Protocol):
         self._writable = asyncio.Event()
         self._writable.set()
         self._timer = self._loop.call_later(heartbeat_s, self._heartbeat)
+        self._ping_timer: asyncio.TimerHandle | None = None
         self._aiohttp = cast("asyncio.Protocol", transport.get_protocol())
         transport.set_protocol(self)
 
@@ -160,6 +170,19 @@ class FrameSocket(asyncio.Protocol):
                 self._send(Opcode.PONG, b"")
             self._timer = self._loop.call_later(self._heartbeat_s, self._heartbeat)
 
+    def measure_round_trip(self) -> None:
+        """Correct `round_trip_ms` with a few pings. A client that is starting greets slowly."""
+        self._ping_later(0)
+
+    def _ping_later(self, number: int) -> None:
+        if number < TIMED_PINGS and self.is_open:
+            self._ping_timer = self._loop.call_later(FIRST_PING_S * 2**number, self._ping, number)
+
+    def _ping(self, number: int) -> None:
+        self._timed_ping = _TimedPing(bytes([number]), self._loop.time())
+        self._send(Opcode.PING, self._timed_ping.data)
+        self._ping_later(number + 1)
+
     # --- reading --------------------------------------------------------------------------------
 
     async def receive_hello(self, timeout_s: float) -> bytes:
@@ -230,6 +253,9 @@ class FrameSocket(asyncio.Protocol):
                 self.abort(FrameError("ping-flood"))
             elif kind is WSMsgType.PING and self._writable.is_set():
                 self._send(Opcode.PONG, data)
+            elif self._timed_ping is not None and data == self._timed_ping.data:
+                waited_ms = int((self._loop.time() - self._timed_ping.sent_s) * 1000)
+                self.round_trip_ms = min(self.round_trip_ms, waited_ms)
         if self.error is not None:
             raise self.error
         return None
@@ -263,6 +289,8 @@ class FrameSocket(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         """See asyncio.Protocol."""
         self._timer.cancel()
+        if self._ping_timer is not None:
+            self._ping_timer.cancel()
         self._lost.set_result(None)
         self._writable.set()
         self._aiohttp.connection_lost(exc)

@@ -163,3 +163,15 @@ async def test_an_ended_connection_is_freed_without_the_garbage_collector(
         )
     finally:
         await server.close()
+
+
+async def test_a_slow_hello_does_not_make_a_nearby_client_seem_distant() -> None:
+    async with connected(TO_SERVER) as (client, server):
+        asyncio.get_running_loop().call_later(0.4, client.send, b"hello")
+        await server.receive_hello(20)
+        assert server.round_trip_ms > 300
+        serving = asyncio.gather(client.serve(print), server.serve(print))
+        server.measure_round_trip()
+        await until(lambda: server.round_trip_ms < 300, what="a pong has been timed")
+        client.abort()
+        await serving
