@@ -464,8 +464,8 @@ class Conversation:
         for envelope in batch.envelopes:
             body = msgspec.msgpack.decode(envelope.body, type=EnvelopeBody)
             for operation in body.operations:
-                assert isinstance(operation, PutRequest)
-                self.executed[me].append((entry.header.index, operation.value))
+                if isinstance(operation, PutRequest):
+                    self.executed[me].append((entry.header.index, operation.value))
 
         index = entry.header.index
         settings = self.replicas[me].record.settings

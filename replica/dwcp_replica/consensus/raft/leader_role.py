@@ -54,6 +54,8 @@ QUORUM_ELECTIONS: Final = 2
 TRANSFER_ELECTIONS: Final = 2
 UNCERTIFIED_MAX: Final = 1
 """The number of entries that may wait for a quorum of acks at the same time."""
+DISTANT_MS: Final = 25
+"""If acks take this long, one more entry may wait. The members would be idle otherwise."""
 PIPELINED_BYTES_MIN: Final = 256 * 1024
 """If this many bytes are waiting for acks, the leader may exceed `UNCERTIFIED_MAX`.
 
@@ -80,9 +82,11 @@ def propose(core: RaftCore) -> None:
     #   SEAL (epochs.md, Switching, step 2).
     # - The log has reached the high water mark. Followers would refuse further entries (Castro and
     #   Liskov 1999, section 4.2).
+    is_distant = core.timers.vote_ms >= DISTANT_MS
+    uncertified_max = UNCERTIFIED_MAX + 1 if is_distant else UNCERTIFIED_MAX
     while (
         (
-            core.log.last - core.certificates.prepared < UNCERTIFIED_MAX
+            core.log.last - core.certificates.prepared < uncertified_max
             or core.log.bytes_after(core.certificates.prepared) >= PIPELINED_BYTES_MIN
         )
         and proposals.may_have_batch(core)

@@ -13,7 +13,12 @@ from dwcp_protocol.messages.envelope import (
     decode_body,
     envelope_signing_bytes,
 )
-from dwcp_protocol.messages.operations import PutRequest
+from dwcp_protocol.messages.operations import (
+    LeaseKeepAliveRequest,
+    Operation,
+    PutRequest,
+    TxnRequest,
+)
 from dwcp_protocol.messages.records import Protocol
 from dwcp_protocol.messages.weight import CONTENDED_MS
 from dwcp_replica.consensus.effects import Submit, Tick
@@ -21,6 +26,7 @@ from support.consensus.conversation import WALL_MS, Conversation
 
 FULL = 150
 """This many tiny puts fill a busy client's request."""
+PUT = PutRequest(b"k", b"v")
 
 
 @pytest.fixture(params=["pbft", "raft"])
@@ -31,14 +37,14 @@ def talk(request: pytest.FixtureRequest) -> Conversation:
     return talk
 
 
-def submit(talk: Conversation, session: int, puts: int, member: int = 0) -> Envelope:
+def submit(talk: Conversation, session: int, calls: int, operation: Operation = PUT) -> Envelope:
     """All sessions have the same client, like the programs that share a key."""
     talk.sequence += 1
-    operations = (PutRequest(b"k", b"v"),) * puts
+    operations = (operation,) * calls
     body = msgspec.msgpack.encode(EnvelopeBody(session, talk.sequence, 0, operations))
     sig = talk.client.sign(envelope_signing_bytes(talk.genesis.hash(), body))
     envelope = Envelope(talk.client.public_key, body, sig)
-    talk.feed(member, Submit(envelope))
+    talk.feed(0, Submit(envelope))
     return envelope
 
 
@@ -78,6 +84,22 @@ def test_entries_are_short_only_while_a_quiet_caller_is_there(talk: Conversation
     assert [len(entry) for entry in entries(talk)[8:]] == [1, 3, 3]
 
 
+def test_a_renewal_does_not_shorten_entries(talk: Conversation) -> None:
+    submit(talk, 1, FULL)
+    submit(talk, 2, 1, LeaseKeepAliveRequest(1))
+    for _ in range(6):
+        submit(talk, 1, FULL)
+    talk.deliver()
+    assert len(entries(talk)) <= 4
+
+
+def test_puts_in_a_transaction_take_less_room(talk: Conversation) -> None:
+    for _ in range(7):
+        submit(talk, 1, 1, TxnRequest(success=(PUT,) * FULL))
+    talk.deliver()
+    assert max(map(len, entries(talk))) >= 5
+
+
 @pytest.mark.parametrize("wait", ["round_trip_ms", "sync_ms"])
 def test_more_is_in_flight_while_votes_take_long(talk: Conversation, wait: str) -> None:
     tick = Tick(talk.now_ms, WALL_MS + talk.now_ms)
@@ -88,6 +110,16 @@ def test_more_is_in_flight_while_votes_take_long(talk: Conversation, wait: str) 
     talk.deliver()
     assert len(ordered(talk)) == 17
     assert len(entries(talk)) <= 5
+
+
+@pytest.mark.parametrize(("round_trip_ms", "proposed"), [(1, 1), (120, 2)])
+def test_raft_does_not_wait_for_distant_acks(round_trip_ms: int, proposed: int) -> None:
+    talk = Conversation(protocol="raft")
+    talk.deliver()
+    talk.feed(0, Tick(talk.now_ms, WALL_MS + talk.now_ms, round_trip_ms=round_trip_ms))
+    for session in range(3):
+        submit(talk, session, 1)
+    assert len(entries(talk)) == proposed
 
 
 def test_sessions_get_equal_work_whatever_they_have_in_flight(talk: Conversation) -> None:
