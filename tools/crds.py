@@ -325,8 +325,9 @@ def _rules_once_founded() -> Iterator[tuple[str, str]]:
 
 def _spec_rules() -> Iterator[Schema]:
     # No limits in the schema: the API server's own words would not say what to write.
+    yield _rule("self.replicas != 0", f"spec.replicas=0 {rules.NO_REPLICAS}", ".replicas")
     for trust, sizes in SIZES.items():
-        rule = f"self.trust != '{trust}' || self.replicas in {list(sizes)}"
+        rule = f"self.trust != '{trust}' || self.replicas in {[0, *sizes]}"
         yield _rule(rule, f"this value of spec.replicas {size_problem(0, trust)}", ".replicas")
     yield _duration_rule("requestTimeout", rules.REQUEST_TIMEOUT)
     yield _duration_rule("upgrade.stepDeadline", rules.STEP_DEADLINE)

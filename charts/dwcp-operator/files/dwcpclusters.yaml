@@ -6659,11 +6659,16 @@ spec:
                         type: string
                         pattern: ^[0-9a-f]{64}$
             x-kubernetes-validations:
-            - rule: self.trust != 'Byzantine' || self.replicas in [4, 5, 6, 7, 8, 9, 10, 11, 12, 13]
+            - rule: self.replicas != 0
+              message: 'spec.replicas=0 is not possible: to stop all members and keep their data, set
+                spec.hibernate to true. For a local cluster, run `dwcp down`'
+              fieldPath: .replicas
+              reason: FieldValueInvalid
+            - rule: self.trust != 'Byzantine' || self.replicas in [0, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13]
               message: 'this value of spec.replicas is not possible with Byzantine trust: use 4 to 13'
               fieldPath: .replicas
               reason: FieldValueInvalid
-            - rule: self.trust != 'Crash' || self.replicas in [1, 3, 5]
+            - rule: self.trust != 'Crash' || self.replicas in [0, 1, 3, 5]
               message: 'this value of spec.replicas is not possible with Crash trust: use 1, 3 or 5'
               fieldPath: .replicas
               reason: FieldValueInvalid

@@ -134,6 +134,8 @@ ConditionType = Literal[
 
 
 def _replicas(value: int, info: ValidationInfo) -> int:
+    if value == 0:
+        refuse(rules.NO_REPLICAS)
     refuse(size_problem(value, info.data.get("trust", "Byzantine")))
     return value
 

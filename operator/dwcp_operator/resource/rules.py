@@ -219,6 +219,10 @@ FIRST_CLIENT: Final = (
     "Add and remove other clients after it"
 )
 SITE_NAME: Final = "spec.site.name cannot be changed: the members' names contain it"
+NO_REPLICAS: Final = (
+    "is not possible: to stop all members and keep their data, set spec.hibernate to true. "
+    "For a local cluster, run `dwcp down`"
+)
 SHRINKS: Final = (
     "spec.storage.size cannot be reduced, because volumes cannot shrink; "
     "if Kubernetes refused to enlarge the volumes, you can go back to status.storageSize"

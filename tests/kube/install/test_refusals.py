@@ -31,7 +31,7 @@ pytestmark = [pytest.mark.kube, pytest.mark.timeout(600)]
     ("spec", "sentence"),
     [
         ({"replicas": 14}, "spec.replicas is not possible with Byzantine trust: use 4 to 13"),
-        ({"replicas": 0}, "spec.replicas is not possible with Byzantine trust: use 4 to 13"),
+        ({"replicas": 0}, "set spec.hibernate to true"),
         ({"replicas": 3}, "spec.replicas is not possible with Byzantine trust: use 4 to 13"),
         ({"trust": "Crash"}, "spec.replicas is not possible with Crash trust: use 1, 3 or 5"),
         ({"requestTimeout": "61s"}, "out of range: use 100ms to 60s"),

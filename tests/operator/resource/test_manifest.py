@@ -23,7 +23,8 @@ def spec(*lines: str) -> str:
 SPEC_PROBLEMS = {
     "replicas: 14": "spec.replicas=14 is not possible with Byzantine trust: use 4 to 13",
     "replicas: 1": "spec.replicas=1 is not possible with Byzantine trust: use 4 to 13",
-    "replicas: 0": "spec.replicas=0 is not possible with Byzantine trust: use 4 to 13",
+    "replicas: 0": "spec.replicas=0 is not possible: to stop all members and keep their data, "
+    "set spec.hibernate to true. For a local cluster, run `dwcp down`",
     "replicas: -3": "spec.replicas=-3 is not possible with Byzantine trust: use 4 to 13",
     'replicas: "4"': 'spec.replicas="4" is not a whole number: '
     "write digits without quotes, such as 4",
