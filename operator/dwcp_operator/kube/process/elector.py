@@ -11,8 +11,11 @@ Only the holder of the Lease may act. Two rules prevent two processes from actin
   the Lease at once, the API server refuses one of them.
 
 If the holder cannot renew the Lease in time, it exits. Another process may have taken over, so the
-old holder's plans may be out of date. After restarting, it waits for the Lease again. (We do not
-use `kubernetes.aio.leaderelection`, because it keeps running after losing the Lease.)
+old holder's plans may be out of date. After restarting, it waits for the Lease again.
+
+We do not use `kubernetes.aio.leaderelection`. It cancels the leader's task when renewals have
+failed for too long, but checks that only between requests, and by the wall clock. While a renewal
+hangs, its leader can keep acting after another process has taken over.
 """
 
 from __future__ import annotations
