@@ -6,6 +6,7 @@ A step raises an error unless it had its effect. `hold_s` is how long a fault la
 from __future__ import annotations
 
 import json
+import math
 import time
 from collections import Counter
 from collections.abc import Callable
@@ -23,6 +24,9 @@ from support.rehearsal.timeline import OVERLOAD
 UPGRADE: Final = "upgrade"
 WRITTEN: Final = "written/"
 """The prefix of the keys that the Python client writes (callers.py)."""
+BATCH_CALLERS: Final = 4096
+BACKLOG_S: Final = 8
+"""The overload's calls would wait this long on any machine, so some must be refused."""
 IN_ARCHIVE: Final = (f"/archive/{ARCHIVE}.audit", "--key-file=/archive-key/backup.key")
 
 
@@ -162,12 +166,15 @@ def slow_link(customer: Customer, hold_s: float) -> None:
 
 
 def overload(customer: Customer, hold_s: float) -> None:
-    """Two batch jobs write with 4,096 callers each."""
+    """Batch jobs write with more callers than the cluster can serve in time."""
     customer.start_shell("batch")
-    bench = f"dwcp bench write --data /etc/dwcp --clients 4096 --seconds {hold_s:.0f}s -o json"
+    write = ("bench", "write", f"--clients={BATCH_CALLERS}", "--output=json")
+    per_s = json.loads(customer.dwcp("batch", *write, "--seconds=3s"))["ops_per_second"]
+    job_count = max(2, math.ceil(per_s * BACKLOG_S / BATCH_CALLERS))
+    bench = f"dwcp {' '.join(write)} --data=/etc/dwcp --seconds={hold_s:.0f}s"
     command = ("exec", "batch", "--", "sh", "-c", f"{bench} || [ $? = 1 ]")  # 1: it had errors
-    with ThreadPoolExecutor() as pool:
-        jobs = [pool.submit(customer.kubectl, *command) for _ in range(2)]
+    with ThreadPoolExecutor(job_count) as pool:
+        jobs = [pool.submit(customer.kubectl, *command) for _ in range(job_count)]
     results = [json.loads(job.result()) for job in jobs]
     customer.recorder.add("note", "batch", json.dumps(results))
     customer.recorder.scrape()  # so that the last refusals count for this step
