@@ -116,9 +116,11 @@ class BitFlips:
                     process.suspend()
                     paused.callback(process.resume)
             for name in names:
-                self._flip(self._local.root / "members" / name / "state/live/data.mdb", random)
+                self.flip(name, random)
 
-    def _flip(self, file: Path, random: Random) -> None:
+    def flip(self, member: str, random: Random) -> None:
+        """Flip one bit in the state of a paused member."""
+        file = self._local.root / "members" / member / "state/live/data.mdb"
         kind = random.choice(["key", "value", "history", "digest"])
         candidates = {
             key: value
@@ -137,7 +139,7 @@ class BitFlips:
                 stored = key if kind == "key" else value
             position = random.randrange(len(key) if kind == "key" else len(stored))
             bit = 1 << random.randrange(8)
-            print(f"flip in {file.parts[-4]}: {kind} {key!r}, byte {position}, bit {bit}")
+            print(f"flip in {member}: {kind} {key!r}, byte {position}, bit {bit}")
             start = data.find(stored)
             assert start >= 0
             while start >= 0:
