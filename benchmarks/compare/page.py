@@ -124,10 +124,24 @@ def _summary(runs: Runs) -> Iterator[str]:
         both = (_median(run, field, system=name, case=case) for name in (GATEWAY, ETCD))
         failed = " (calls failed)" if _has_failed(run, case) else ""
         yield row(words + failed, *map(form.format, both), NO_FIGURE)
+    if neighbours := runs.get("neighbours"):
+        yield _quiet_summary(neighbours)
     if regions := runs.get("regions"):
         yield row(*regions_page.readme_cells(regions), NO_FIGURE)
     if comet := runs.get("cometbft"):
         yield from _comet_summary(comet)
+
+
+def _quiet_summary(run: Run) -> str:
+    cases = ("callers", "watches")  # DWCP's best case beside etcd, and its worst with a neighbour
+    cells = []
+    for name in (GATEWAY, ETCD):
+        medians_s = (_median(run, "median_write_s", system=name, case=case) for case in cases)
+        cells.append(" / ".join(f"{1000 * median_s:.0f}" for median_s in medians_s) + " ms")
+    link = "docs/reference/performance.md#beside-a-busy-program"
+    words = f"a put [beside]({link}) 2,000 callers / busy watches"
+    failed = " (calls failed)" if any(_has_failed(run, case) for case in cases) else ""
+    return row(words + failed, *cells, NO_FIGURE)
 
 
 def _comet_summary(run: Run) -> Iterator[str]:
