@@ -182,9 +182,9 @@ class Fleet:
     async def replace_newest(self) -> None:
         """Retire the newest device, so that the others get a year old."""
         name = max(self.reports)
+        await self._cluster.until(lambda: self.reports[name], f"{name} has reported")
         del self.reports[name]
-        if name in self._running:
-            await self._running.pop(name).wait()
+        await self._running.pop(name).wait()
         await self._cluster.dwcp("device revoke", name, data=self._cluster.exported("devices"))
         await self._cluster.dwcp("doc delete", f"reported/{name}")
         shutil.rmtree(self._cluster.devices / name)
