@@ -70,6 +70,7 @@ class Reason(StrEnum):
     TOO_MANY_DEVICES = "too-many-devices"
     NO_DEVICE_RIGHTS = "no-device-rights"
     DEVICE_EXISTS = "device-exists"
+    TOO_MANY_DEVICE_KEYS = "too-many-device-keys"
     DUPLICATE_RULE = "duplicate-rule"
     RULES_TOO_LARGE = "rules-too-large"
     RULE_NEEDS_RESOLVER = "rule-needs-resolver"
@@ -187,6 +188,10 @@ SENTENCES: Final[dict[str, str]] = {
     Reason.NO_DEVICE_RIGHTS: (
         "the client {0} cannot enroll devices: use a client with a right such as "
         "documents/reported/{{device}} in spec.clients"
+    ),
+    Reason.TOO_MANY_DEVICE_KEYS: (
+        "the document {0} remembers {1} keys of its device, and has no room for another: delete "
+        "the document, or give the device another name"
     ),
     Reason.DEVICE_EXISTS: (
         "the device {0} is enrolled already, with another key or by another client: choose another "

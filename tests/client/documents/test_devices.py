@@ -11,6 +11,7 @@ import pytest
 
 from dwcp import errors
 from dwcp.crdt import OperationRefused
+from dwcp_protocol.messages.constants import DEVICE_KEYS_MAX
 from dwcp_protocol.messages.rights import ClientRights
 from dwcp_runtime.identity import Ed25519Signer
 from support.client.fleet import RIGHTS, count, fleet
@@ -145,6 +146,21 @@ async def test_a_replaced_device_keeps_its_document_and_its_unsent_edits(tmp_pat
         await devices.enroll("pump")
         await devices.report("pump")
         assert await devices.read("pump") == {"reports": 3}
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+async def test_a_key_that_its_document_would_refuse_is_not_enrolled(tmp_path: Path) -> None:
+    async with fleet(tmp_path) as devices:
+        for _ in range(DEVICE_KEYS_MAX):
+            await devices.enroll("pump")
+            await devices.report("pump", documents_dir=None)
+            await devices.enroller.revoke_device("pump")
+        with pytest.raises(errors.Refused, match="reported/pump remembers 64 keys"):
+            await devices.enroll("pump")
+        await devices.admin.delete_document("reported/pump")
+        await devices.enroll("pump")
+        await devices.report("pump")
 
 
 @pytest.mark.thorough

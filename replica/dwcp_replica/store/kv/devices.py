@@ -97,9 +97,21 @@ class DeviceTable:
         if new and self._counts().get(owner, 0) + len(new) > count_max:
             return Failure(Code.RESOURCE_EXHAUSTED, Reason.TOO_MANY_DEVICES, (count_max,))
         for device in new.values():
+            if (document := self._full_document(device)) is not None:
+                values = (document, DEVICE_KEYS_MAX)
+                return Failure(Code.FAILED_PRECONDITION, Reason.TOO_MANY_DEVICE_KEYS, values)
+        for device in new.values():
             self._store(StoredDevice(owner, device))
         self._count(owner, len(new))
         return Devices(tuple(new.values()))
+
+    def _full_document(self, device: Device) -> str | None:
+        """A document of this device that has no room for its key, and would refuse its edits."""
+        for document in self.rights(device).own:
+            listed = self.keys_of(document)
+            if listed and len(listed.keys) >= DEVICE_KEYS_MAX and device.key not in listed.keys:
+                return document
+        return None
 
     def revoke(self, name: str, client: bytes) -> Devices | Failure:
         """Remove a device. Only its own client and an admin may do that."""
