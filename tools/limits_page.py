@@ -92,6 +92,9 @@ _STORE: Final = StoreLimits()
 _CLIENT: Final = operation_queue.Limits()
 _GATEWAY = GatewayLimits()
 _NODE = NodeLimits()
+_DEVICES_CONNECTED_MAX = (
+    _NODE.device_connections_max - _NODE.device_connections_max // connection_limit.RESERVED_PART
+)
 _SHARE: Final = f"One owner gets at most 1/{shares.SHARES_MIN}"
 _RETRIES: Final = "The client retries. A timeout says `busy`"
 _LESS_LOAD: Final = "Reduce the load, or give the members [more CPU](sizing.md)"
@@ -307,8 +310,8 @@ ROWS: Final = (
     ),
     Row(
         "devices",
-        f"as many as documents. {_NODE.device_connections_max:,} can be connected at once. Sites "
-        "get equal parts",
+        f"as many as documents. {_DEVICES_CONNECTED_MAX:,} can be connected at once. Sites "
+        f"get equal parts of {_NODE.device_connections_max:,}",
         "large fleets",
         "Enrolling is refused, or a timeout says `too many connections`",
         "Revoke unused devices, raise the quota, or divide the fleet among clusters",
@@ -507,7 +510,7 @@ ROWS: Final = (
     ),
     Row(
         "open documents",
-        f"{gossip.OPENED_MAX:,} for each `Client`",
+        f"{gossip.OPENED_MAX:,} for each `Client`, or {gossip.DEVICE_OPENED_MAX} for a device",
         "programs that visit every document",
         "`doc` raises `Refused`",
         "Call `Doc.close` on those that you no longer need",

@@ -187,8 +187,8 @@ class Trial:
                 raise StuckError(
                     index,
                     f"gives other results than {where}. If you have changed the state machine, go "
-                    f"back to its previous code. If only one volume differs, {LEAVE_OUT}. "
-                    "Otherwise the machine is not deterministic",
+                    f"back to its previous code. If you distrust such a volume, {LEAVE_OUT}. "
+                    "If the others differ too, the machine is not deterministic",
                 ) from None
             if isinstance(error.__cause__, MachineError):
                 raise StuckError(index, f"cannot be executed: {error}") from None
