@@ -202,7 +202,6 @@ def main() -> int:
     with ExitStack() as stack:
         cluster = Cluster(folder, stack.enter_context(local_cluster(folder / "data")), findings)
         environment = stack.enter_context(pytest.MonkeyPatch.context())
-        environment.setenv("GRPC_VERBOSITY", "ERROR")  # or it logs each command that we start
         if options.plant:
             plant(*FAULTS[options.plant], folder, environment)
         cluster.start()

@@ -8,6 +8,7 @@ import json
 import shutil
 import time
 from collections import Counter, defaultdict
+from math import inf
 from pathlib import Path
 from random import Random
 from typing import Final, NamedTuple
@@ -157,12 +158,18 @@ class Chores:
         """Rotate the keys of all members and clients, and the admin key."""
         for name in sorted(self.members):
             await self._cluster.dwcp("admin rotate-key", name)
-        for name in ("default", "web", *EXPORTED_CLIENTS):
+        for name in ("default", "web"):
             await self._cluster.dwcp("admin client rotate-key", name)
-            if name in EXPORTED_CLIENTS:
-                await self._cluster.dwcp("admin client export", name, self._cluster.exported(name))
+        await self._rotate_and_export("devices")
+        self._findings.has_key_since_s["the shop"] = inf
+        await self._rotate_and_export("shop")
+        self._findings.has_key_since_s["the shop"] = time.monotonic()
         async with self._admin_key:
             await self._cluster.dwcp("admin rotate-admin-key")
+
+    async def _rotate_and_export(self, name: str) -> None:
+        await self._cluster.dwcp("admin client rotate-key", name)
+        await self._cluster.dwcp("admin client export", name, self._cluster.exported(name))
 
     async def replace_member(self) -> None:
         name = self._victim()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import subprocess
 import time
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable
@@ -56,6 +57,8 @@ class Findings:
         self.retried: Counter[str] = Counter()
         self.slowest_s: dict[str, float] = defaultdict(float)
         self.problems: list[str] = []
+        self.has_key_since_s: dict[str, float] = defaultdict(float)
+        """A program cannot work before we have given it its rotated key."""
 
     def note(self, problem: str) -> None:
         self.problems.append(f"day {self.day}: {problem}")
@@ -82,7 +85,8 @@ class Findings:
         took_s = time.monotonic() - began_s
         self.done[f"calls of {caller}"] += 1
         self.slowest_s[caller] = max(self.slowest_s[caller], took_s)
-        self.expect(took_s <= MOMENT_S, f"{caller} waited {took_s:.1f} s: {reason}")
+        waited_s = min(took_s, time.monotonic() - self.has_key_since_s[caller])
+        self.expect(waited_s <= MOMENT_S, f"{caller} waited {waited_s:.1f} s: {reason}")
         return result
 
 
@@ -120,22 +124,17 @@ class Cluster:
 
     async def dwcp(self, command: str, *arguments: str | Path, data: Path | None = None) -> str:
         """Run a command, and return its output. A failure or a warning is a problem."""
-        process = await asyncio.create_subprocess_exec(
-            *self.local.command,
-            *command.split(),
-            *arguments,
-            f"--data={data or self.local.root}",
-            stdout=asyncio.subprocess.PIPE,
-            stderr=asyncio.subprocess.PIPE,
+        words = [*self.local.command, *command.split(), *arguments]
+        words.append(f"--data={data or self.local.root}")
+        # uvloop's own subprocesses run gRPC's handlers for a fork, which sometimes crash.
+        result = await asyncio.to_thread(
+            subprocess.run, words, capture_output=True, text=True, timeout=PATIENCE_S
         )
-        async with asyncio.timeout(PATIENCE_S):
-            output, errors = await process.communicate()
-        complaint = errors.decode()
-        assert process.returncode == 0, f"dwcp {command} failed: {output.decode()}{complaint}"
+        assert result.returncode == 0, f"dwcp {command} failed: {result}"
         # A restore always says which settings it cannot bring back.
-        has_warned = "warning" in complaint.lower() and command != "backup restore"
-        self.findings.expect(not has_warned, f"dwcp {command}: {complaint}")
-        return output.decode()
+        has_warned = "warning" in result.stderr.lower() and command != "backup restore"
+        self.findings.expect(not has_warned, f"dwcp {command}: {result.stderr}")
+        return result.stdout
 
     def status(self) -> dict[str, Any]:
         """The status that the supervisor wrote last."""
