@@ -202,9 +202,10 @@ class Connection(Generic[MessageT]):
                 return False
             self._problem = _UNKNOWN_KEY
             self._on_refusal()
-            # Retry soon if our key is unknown. It may be so new that this member has not seen it.
+            # Retry soon. An unknown key may be so new that this member has not seen it. A member
+            # also says "revoked" if only our rights, or the key of a device's client, have changed.
             self._is_key_unknown = socket.close_reason == UNKNOWN_CLIENT
-            return not self._is_key_unknown
+            return False
         finally:
             self._socket = None
             self._assembler = Assembler(self._confirm)

@@ -10,7 +10,9 @@ from pathlib import Path
 import pytest
 
 from dwcp import errors
+from dwcp.connections import connection
 from dwcp.crdt import OperationRefused
+from dwcp_protocol.limits import Backoff
 from dwcp_protocol.messages.constants import DEVICE_KEYS_MAX
 from dwcp_protocol.messages.rights import ClientRights
 from dwcp_runtime.identity import Ed25519Signer
@@ -134,6 +136,20 @@ async def test_a_device_outlasts_rotations_of_its_clients_key(tmp_path: Path) ->
             await devices.here.tasks.set_client(devices.client_name, key=new_key)
         await devices.report("pump")
         assert await devices.read("pump") == {"reports": 2}
+
+
+@pytest.mark.thorough
+async def test_a_running_device_does_not_back_off_after_such_a_rotation(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connection, "RECONNECT", Backoff(50, 3_600_000))
+    async with fleet(tmp_path, "pump") as devices, devices.device("pump") as pump:
+        reported = pump.doc("reported/pump")
+        await reported.synced()
+        new_key = Ed25519Signer.generate().public_key
+        await devices.here.tasks.set_client(devices.client_name, key=new_key)
+        count(reported)
+        await reported.safe()
 
 
 @pytest.mark.thorough
