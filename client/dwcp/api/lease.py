@@ -14,6 +14,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final, NamedTuple, Self
 
 from dwcp import errors
@@ -213,8 +214,17 @@ class LeaseKeeper:
                     self._why_lost = ""
             case Failure(code=Code.NOT_FOUND):
                 self._why_lost = "the lease has expired or was revoked"
+            case errors.Indeterminate() if self._driver.key.is_rotated:
+                self._revoke_with_new_key()
             case failed:
                 _log.warning("lease %d was not revoked and will expire: %s", self.id, failed)
+
+    def _revoke_with_new_key(self) -> None:
+        """Repeat the revocation in the background. Otherwise a lock would stay taken for a TTL."""
+        revoked: asyncio.Future[Answered] = self._loop.create_future()
+        revoked.add_done_callback(asyncio.Future.exception)  # if it fails, the lease expires
+        with suppress(errors.DWCPError):
+            self._driver.submit((LeaseRevokeRequest(self.id),), revoked, self.ttl_s * 1000)
 
 
 class Lease:

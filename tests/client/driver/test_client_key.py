@@ -17,7 +17,7 @@ from dwcp.documents.doc import Doc
 from dwcp.driver.driver import driver_of
 from dwcp_protocol.messages.epoch_chain import CertifiedRecord, successor
 from dwcp_runtime.identity import Ed25519Signer
-from support.client.inside import losing_replies, synchronizer_of
+from support.client.inside import losing_replies, losing_requests, synchronizer_of
 from support.client.processes import MAIN
 from support.client.rotation import NAME, Rotation, rotating_cluster
 from support.wait import until
@@ -152,6 +152,21 @@ async def test_an_executed_write_whose_answer_is_lost_is_not_repeated(tmp_path: 
             await put
         await client.put("later", "v")
         assert [kv.version async for kv in client.scan(prefix="k")] == [1]
+
+
+@pytest.mark.thorough
+async def test_a_lock_is_released_although_a_rotation_has_cut_off_the_request(
+    tmp_path: Path,
+) -> None:
+    async with running(tmp_path) as (rotation, client):
+        lock = await client.lock("lock", ttl_s=600).__aenter__()
+        with losing_requests(client):
+            releasing = asyncio.create_task(lock.__aexit__(None, None, None))
+            key = await rotation.rotate(client)
+            await releasing
+        rotation.deliver(key)
+        async with rotation.other.lock("lock", timeout_ms=20_000):
+            pass
 
 
 @pytest.mark.thorough

@@ -7,6 +7,8 @@ import sqlite3
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+import pytest
+
 from dwcp import Client, Watch
 from dwcp._session.operation_queue import OperationQueue
 from dwcp._session.session import SessionCore
@@ -64,6 +66,15 @@ def losing_replies(client: Client) -> Iterator[None]:
     yield
     for connection in driver._connections:
         connection._on_message = driver._on_message
+
+
+@contextmanager
+def losing_requests(client: Client) -> Iterator[None]:
+    """Drop all messages to the members while the block runs."""
+    with pytest.MonkeyPatch.context() as patch:
+        for connection in driver_of(client)._connections:
+            patch.setattr(connection, "send", lambda *_frames: None)
+        yield
 
 
 def unread_responses(watch: Watch) -> int:
