@@ -27,7 +27,7 @@ from typing import Any, Final, get_args
 import click
 
 from dwcp_runtime.server.event_loop import EventLoop, on_loop_error
-from dwcp_runtime.server.garbage_collection import collect_rarely
+from dwcp_runtime.server.garbage_collection import collect_periodically, collect_rarely
 
 if __name__ == "__main__":
     collect_rarely()  # otherwise, garbage collection takes a tenth of the startup time
@@ -198,10 +198,12 @@ async def _run_process(config: NodeConfig) -> int:
     watchdog = Watchdog(config.data, lambda: process.running.store if process.running else None)
     process.long_work = watchdog.long_work
     watching = asyncio.create_task(watchdog.run())
+    collecting = asyncio.create_task(collect_periodically())
     try:
         return await process.run()
     finally:
         watching.cancel()
+        collecting.cancel()
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

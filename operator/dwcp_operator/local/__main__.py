@@ -15,7 +15,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from dwcp_runtime.server.garbage_collection import collect_rarely
+from dwcp_runtime.server.garbage_collection import collect_periodically, collect_rarely
 
 if __name__ == "__main__":
     # Do this before the other imports. Otherwise garbage collection would take a tenth of the
@@ -41,6 +41,14 @@ class _LibraryWarnings(logging.Handler):
         _log(f"Warning: {self.format(record)}")
 
 
+async def _supervise(layout: Layout) -> None:
+    collecting = asyncio.create_task(collect_periodically())
+    try:
+        await Supervisor(layout, emit=_log).run()
+    finally:
+        collecting.cancel()
+
+
 def main() -> int:
     """Run the supervisor with the lock that it has inherited, and return the exit code."""
     parser = argparse.ArgumentParser(prog="python -m dwcp_operator.local")
@@ -51,8 +59,7 @@ def main() -> int:
     logging.root.addHandler(_LibraryWarnings())
     lock = SupervisorLock.inherit(options.lock_fd)
     try:
-        layout = Layout(options.data)
-        asyncio.run(Supervisor(layout, emit=_log).run())
+        asyncio.run(_supervise(Layout(options.data)))
     except LocalError as error:
         _log(str(error))
         return 1

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
+import sys
 from typing import Final
 
 OBJECTS: Final = 50_000
 """A collection starts when the number of objects has grown by this much. The default is 700."""
+COLLECT_EVERY_S: Final = 60
+SMALL_HEAP_BLOCKS: Final = 1_000_000
+"""A full collection of a larger heap would pause the process for too long."""
 
 
 def collect_rarely(objects: int = OBJECTS) -> None:
@@ -17,3 +22,15 @@ def collect_rarely(objects: int = OBJECTS) -> None:
     """
     gc.freeze()
     gc.set_threshold(objects, 20, 20)
+
+
+async def collect_periodically() -> None:
+    """Free the reference cycles of a quiet server, until cancelled.
+
+    A closed connection can be a cycle of a few objects with large buffers. It would take years
+    until such objects are numerous enough to start a collection.
+    """
+    while True:
+        await asyncio.sleep(COLLECT_EVERY_S)
+        if sys.getallocatedblocks() < SMALL_HEAP_BLOCKS:
+            gc.collect()
