@@ -99,6 +99,7 @@ class Year:
             for task in tasks:
                 task.cancel()
         self.growth.points |= self._chores.times_s
+        self.growth.points["a device's start"] = list(self._fleet.starts_s.items())
 
     async def _day(self, day: int) -> None:
         stop = asyncio.Event()

@@ -125,6 +125,8 @@ class Cluster:
     async def dwcp(self, command: str, *arguments: str | Path, data: Path | None = None) -> str:
         """Run a command, and return its output. A failure or a warning is a problem."""
         words = [*self.local.command, *command.split(), *arguments]
+        if command == "backup restore":  # the second cluster would normally have its own machine
+            words.insert(0, "nice")
         words.append(f"--data={data or self.local.root}")
         # uvloop's own subprocesses run gRPC's handlers for a fork, which sometimes crash.
         result = await asyncio.to_thread(

@@ -41,6 +41,7 @@ SIZE: Final = Rule("KiB", 16, 0.05)
 COUNT: Final = Rule("", 8)
 TIME: Final = Rule("s", 0.1, 0.25, statistics.median)
 RECORDS: Final = "adds an epoch record"
+SHARES: Final = "their shares of the volume"
 RULES: Final = {
     "memory of the oldest member": MEMORY,
     "memory of the gateway": MEMORY,
@@ -49,17 +50,18 @@ RULES: Final = {
     "series of metrics": COUNT._replace(noise=32),
     "the store": SIZE,
     "all documents": SIZE,
-    "a member's state": SIZE,
-    "a member's log": SIZE._replace(reason="their shares of the volume", limit=26 * KIB),
-    "a member's other files": SIZE._replace(reason="their shares of the volume", limit=24 * KIB),
+    "a member's state": SIZE._replace(reason=SHARES, limit=QUOTA_BYTES / KIB),
+    "a member's log": SIZE._replace(reason=SHARES, limit=26 * KIB),
+    "a member's other files": SIZE._replace(reason=SHARES, limit=24 * KIB),
     "the largest text log": SIZE._replace(reason="8 MiB for each process", limit=16 * KIB),
     "files of the cluster": COUNT._replace(noise=32),
     "epoch records": SIZE._replace(reason=RECORDS, limit=400),
     "a device's files": SIZE._replace(reason=RECORDS, limit=600),
     "the status": SIZE._replace(noise=0.5),
-    "all backups": SIZE,
+    "all backups": SIZE._replace(reason="Each backup contains them", limit=14 * KIB),
     "the audit archive": SIZE._replace(reason="keeps every row", limit=QUOTA_BYTES / KIB),
     "a member's start": TIME,
+    "a device's start": TIME._replace(noise=0.01, share=0.1, reason="verifies them", limit=0.3),
     "a backup": TIME,
     "a run of the archive": TIME,
 }
@@ -152,7 +154,7 @@ def judge(points: dict[str, Points], days: int) -> tuple[list[str], list[str]]:
         else:
             verdict = "GROWS"
             problems.append(f"still grows: {name}, from {third:.1f} to {fourth:.1f} {rule.unit}")
-        digits = 0 if fourth >= 100 or not rule.unit else 1
+        digits = 0 if fourth >= 100 or not rule.unit else 1 + (fourth < 1)
         cells = " | ".join(f"{figure:,.{digits}f}" for figure in figures)
         label = f"{name}, in {rule.unit}" if rule.unit else name
         rows.append(f"| {label} | {cells} | {verdict} |")
@@ -163,7 +165,7 @@ PANELS: Final = {
     "Memory, in MiB": [name for name, rule in RULES.items() if rule is MEMORY],
     "Data, in KiB": ["the store", "all documents", "epoch records", "a device's files"],
     "Files, in KiB": ["a member's state", "a member's log", "all backups", "the audit archive"],
-    "Time, in s": [name for name, rule in RULES.items() if rule is TIME],
+    "Time, in s": [name for name, rule in RULES.items() if rule.unit == TIME.unit],
 }
 COLORS: Final = ("#4c78a8", "#f58518", "#54a24b", "#e45756")
 LEFT: Final = 60

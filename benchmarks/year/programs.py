@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 import shutil
+import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
@@ -165,6 +166,8 @@ class Fleet:
         self.reports: Counter[str] = Counter()
         """How many reports of each enrolled device are safe."""
         self.shown: dict[str, int] = {}
+        self.starts_s: dict[int, float] = {}
+        """The processor time of one device's start on each day."""
         self._cluster = cluster
         self._findings = cluster.findings
         self._numbers = count()
@@ -199,9 +202,7 @@ class Fleet:
         if name not in self.reports:
             return
         has_ended = self._running[name] = asyncio.Event()
-        directory = self._cluster.devices / name
-        client = dwcp.Client.from_directory(directory, documents_dir=directory / "copies")
-        async with client:
+        async with await asyncio.to_thread(self._start, name) as client:
             wanted = client.doc("wanted")
             reported = client.doc(f"reported/{name}")
             await self._findings.call("a device", wanted.synced)
@@ -214,6 +215,14 @@ class Fleet:
             await stop.wait()
             self._findings.expect(not client.liars, f"{name} accuses {client.liars}")
         has_ended.set()
+
+    def _start(self, name: str) -> dwcp.Client:
+        """This verifies the epoch records, which must not delay the other programs."""
+        directory = self._cluster.devices / name
+        began_s = time.thread_time()
+        client = dwcp.Client.from_directory(directory, documents_dir=directory / "copies")
+        self.starts_s.setdefault(self._findings.day, time.thread_time() - began_s)
+        return client
 
     async def follow(self, client: dwcp.Client) -> None:
         async for change in client.watch_documents("reported/"):
