@@ -1,7 +1,7 @@
 """A year in an hour: ordinary use of the handbook's cluster, with all features together.
 
     PYTHONPATH=tests .venv/bin/python benchmarks/soak.py --write
-    PYTHONPATH=tests .venv/bin/python benchmarks/soak.py --days 60 --plant restarts
+    PYTHONPATH=tests .venv/bin/python benchmarks/soak.py --days 120 --plant restarts
 
 Six members, the supervisor, the gateway and each command are real processes. Prometheus runs the
 shipped alerts. The shop, the program for etcd and the devices are clients in this process, and
@@ -26,6 +26,7 @@ import sys
 import tempfile
 import time
 from collections import defaultdict
+from collections.abc import Iterable
 from contextlib import ExitStack
 from pathlib import Path
 from random import Random
@@ -51,7 +52,6 @@ from support.prometheus import Prometheus, prometheus
 DAYS: Final = 365
 DAY_S: Final = 9
 """A day takes longer if its chores do."""
-WAITING_CHORES_MAX: Final = 8
 MONTHLY: Final = ("restore", "rotate_keys", "replace_member", "flip_bit", "hang_member")
 WEEKLY: Final = ("replace_device", "restart_member", "import_keys")
 NIGHTLY: Final = ("back_up", "archive", "compact")
@@ -81,7 +81,7 @@ class Year:
         self._website = Website(cluster)
         self._fleet = Fleet(cluster)
         self._chores = Chores(cluster, admin, self._fleet, Random(seed))
-        self._due: asyncio.Queue[str] = asyncio.Queue(WAITING_CHORES_MAX)
+        self._due: asyncio.Queue[str] = asyncio.Queue()
 
     async def run(self, days: int) -> None:
         await self._chores.export_clients()
@@ -93,29 +93,35 @@ class Year:
             tasks = [group.create_task(coroutine) for coroutine in endless]
             for day in range(1, days + 1):
                 self._findings.day = day
-                await self._day(day)
-            await self._due.join()
+                await self._day(day, chores_of(day))
+            await self._finish_chores()
             await self._check_end()
             for task in tasks:
                 task.cancel()
         self.growth.points |= self._chores.times_s
         self.growth.points["a device's start"] = list(self._fleet.starts_s.items())
 
-    async def _day(self, day: int) -> None:
+    async def _day(self, day: int, chores: Iterable[str]) -> None:
         stop = asyncio.Event()
         programs = [self._shop.work, self._shop.work, self._website.work, *self._fleet.runs()]
         async with asyncio.TaskGroup() as group:
             for program in programs:
                 group.create_task(program(stop))
             evening = group.create_task(asyncio.sleep(DAY_S))
-            for name in chores_of(day):
-                await self._due.put(name)
+            for name in chores:
+                self._due.put_nowait(name)
             for name in NIGHTLY:
                 await getattr(self._chores, name)()
                 self._findings.done[name] += 1
             await asyncio.to_thread(self._observe, day)
             await evening
             stop.set()
+
+    async def _finish_chores(self) -> None:
+        """The last chores may be late, and may wait for a night or for a device."""
+        finished = asyncio.create_task(self._due.join())
+        while not finished.done():
+            await self._day(self._findings.day, ())
 
     async def _do_due_chores(self) -> None:
         while True:

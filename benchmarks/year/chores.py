@@ -22,7 +22,7 @@ from year.programs import Fleet, reports_of
 
 KEEP: Final = 7
 IMPORTED_KEYS: Final = 1000
-"""Scaled like the quota, this is an import of 320,000 keys."""
+"""The audit trail has a 128th of its usual room, so this stands for 128,000 keys."""
 EXPORTED_CLIENTS: Final = ("shop", "devices")
 
 
@@ -55,6 +55,8 @@ class Chores:
         self._flips = BitFlips(cluster.local, admin, random)
         self._backup: Backup | None = None
         self._imported: dict[bytes, bytes] = {}
+        self._is_import_archived = asyncio.Event()
+        self._is_import_archived.set()
         self._yesterday_revision = 0
         self._admin_key = asyncio.Lock()
         """The handbook says that a backup may fail while the admin key is rotated."""
@@ -92,9 +94,12 @@ class Chores:
         self._findings.expect(kept <= KEEP, f"{kept} backups are kept instead of {KEEP}")
 
     async def archive(self) -> None:
+        imported = self._imported
         began_s = time.monotonic()
         await self._cluster.dwcp("archive create", "--to", self._cluster.archive)
         self._note_time("a run of the archive", began_s)
+        if imported is self._imported:
+            self._is_import_archived.set()
 
     async def compact(self) -> None:
         """Keep one day of history."""
@@ -131,6 +136,7 @@ class Chores:
 
     async def import_keys(self) -> None:
         """Load a new catalog, and delete the last one."""
+        await self._is_import_archived.wait()  # chores can be late, but not two imports in a day
         prefix = b"catalog/%03d/" % self._findings.day
         values = {
             b"%s%d" % (prefix, number): self._random.randbytes(200)
@@ -144,6 +150,7 @@ class Chores:
         file.write_text(json.dumps({"kvs": rows}))
         await self._cluster.dwcp("load", file)
         self._imported = values
+        self._is_import_archived.clear()
         await self._findings.call(
             "the administrator", lambda: self._admin.delete("catalog/", prefix)
         )

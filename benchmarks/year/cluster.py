@@ -23,7 +23,7 @@ from support.pages import BLOCK, DOCS
 from support.wait import until
 
 QUOTA_BYTES: Final = 16 * 2**20
-"""A 320th of the handbook's quota, because a day here has about a 320th of one write a second."""
+"""A 320th of the handbook's quota, for about 100 revisions a day."""
 MOMENT_S: Final = 5
 """A call may take this long, with all its retries."""
 RETRY_S: Final = 0.2

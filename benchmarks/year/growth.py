@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 import psutil
 from prometheus_client.parser import text_string_to_metric_families
 
+from dwcp_protocol.cluster.backup import BackupImage, parts_of
 from support.pages import DOCS
 from year.cluster import QUOTA_BYTES, Cluster
 
@@ -48,8 +49,9 @@ RULES: Final = {
     "memory of the supervisor": MEMORY,
     "open files and threads": COUNT._replace(noise=32),
     "series of metrics": COUNT._replace(noise=32),
-    "the store": SIZE,
-    "all documents": SIZE,
+    "the store": SIZE._replace(summary=statistics.median),  # an import doubles it for a day
+    "all documents": SIZE._replace(share=0.15),  # their edits pile up until each compaction
+    "the documents' images": SIZE._replace(noise=3, summary=min),
     "a member's state": SIZE._replace(reason=SHARES, limit=QUOTA_BYTES / KIB),
     "a member's log": SIZE._replace(reason=SHARES, limit=26 * KIB),
     "a member's other files": SIZE._replace(reason=SHARES, limit=24 * KIB),
@@ -76,6 +78,12 @@ def size_kib(*paths: Path) -> float:
                 details = file.stat()
                 size_bytes += min(details.st_size, details.st_blocks * 512)
     return size_bytes / KIB
+
+
+def images_kib(backup: Path) -> float:
+    """What the compactions have left of the documents in this backup."""
+    parts = parts_of([backup.read_bytes()])
+    return sum(len(part.data) for part in parts if isinstance(part, BackupImage)) / KIB
 
 
 class Growth:
@@ -127,6 +135,7 @@ class Growth:
             "a device's files": size_kib(min(cluster.devices.iterdir())),
             "the status": size_kib(layout.status),
             "all backups": size_kib(cluster.backups),
+            "the documents' images": images_kib(max(cluster.backups.glob("*.dwcpbackup"))),
             "the audit archive": size_kib(cluster.archive),
         }
 
