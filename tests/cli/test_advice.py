@@ -99,6 +99,7 @@ NOT_FOLLOWED = {
         "operator/local/changes.py: status",
         "operator/local/control.py: status",
         "operator/local/manifest_checks.py: down",
+        "operator/resource/rules.py: down",
         "operator/local/recovery.py: up",
         "operator/local/upgrade.py: up",
         "maintenance/undo/room.py: status",

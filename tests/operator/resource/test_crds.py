@@ -99,10 +99,12 @@ def test_the_crd_has_its_subresources_and_printer_columns() -> None:
 
 @pytest.mark.thorough
 def test_each_trust_has_a_rule_for_its_sizes() -> None:
-    byzantine, crash = spec_schema()["x-kubernetes-validations"][:2]
-    assert byzantine["rule"].endswith(f"'Byzantine' || self.replicas in {list(range(4, 14))}")
+    zero, byzantine, crash = spec_schema()["x-kubernetes-validations"][:3]
+    assert zero["rule"] == "self.replicas != 0"
+    assert "hibernate" in zero["message"]
+    assert byzantine["rule"].endswith(f"'Byzantine' || self.replicas in {[0, *range(4, 14)]}")
     assert byzantine["message"].endswith("use 4 to 13")
-    assert crash["rule"] == "self.trust != 'Crash' || self.replicas in [1, 3, 5]"
+    assert crash["rule"] == "self.trust != 'Crash' || self.replicas in [0, 1, 3, 5]"
     assert crash["message"].endswith("use 1, 3 or 5")
     assert {"minimum", "maximum"}.isdisjoint(spec_schema()["properties"]["replicas"])
 
