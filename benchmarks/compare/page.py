@@ -239,9 +239,8 @@ def _neighbours(run: Run) -> Iterator[str]:
             texts = (f"{value:,.0f}" if value else NO_FIGURE for value in medians)
             cells.append(" / ".join(texts) if any(medians) else "")
         yield row(words + (" (calls failed)" if _has_failed(run, case) else ""), *cells)
-    rounds = "one round" if run["rounds"] == 1 else f"{run['rounds']} rounds"
     yield ""
-    yield f"This table is from a separate run of {rounds}: {source(run)}."
+    yield f"This table is from a separate run of {run['rounds']} rounds: {source(run)}."
 
 
 def _large(run: Run) -> Iterator[str]:

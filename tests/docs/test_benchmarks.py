@@ -123,7 +123,7 @@ def performance_page(results: ModuleType, runs: dict[str, Any]) -> str:
 def test_the_performance_page_names_each_run_that_it_shows(results: ModuleType) -> None:
     runs = results.load()
     own = {"etcd": invented(results), "values": invented(results) | {"commit": "4567cdef"}}
-    later_parts = ["modes", "regions", "cometbft", "million", "edits"]
+    later_parts = ["neighbours", "modes", "regions", "cometbft", "million", "edits"]
     own |= {part: runs[part] | {"commit": part} for part in later_parts}
     page = performance_page(results, runs | own)
     assert re.findall(r"commit (\w+)", page) == ["0123abcd", "4567cdef", *later_parts]
@@ -194,7 +194,7 @@ def test_the_page_says_what_was_reached(
     results: ModuleType, ours: dict[str, float], goal: str, ratio: str
 ) -> None:
     page = performance_page(results, results.load() | {"etcd": invented(results, **ours)})
-    page = page.partition("## Each mode")[0]
+    page = page.partition("## Beside a busy program")[0]
     assert page.count(f"| {goal}") == 2
     assert set(re.findall(r"^\| \w+ \| \d[^|]+ \| ([^|]+) \|", page, re.MULTILINE)) == {ratio}
 
