@@ -43,6 +43,7 @@ def available(*changes: tuple[int, str]) -> list[Event]:
 
 
 VAULT_ROLLOUT = (Event(115, "rollout-began", "vault"), Event(140, "rollout-ended", "vault"))
+ENROLLMENT = (Event(110, "began", "enroll"), Event(130, "ended", "enroll"))
 CASES = {
     "a good run": (run(), ""),
     "a failed step": (run(Event(120, "failed", "upgrade")), "finishes"),
@@ -58,6 +59,9 @@ CASES = {
     "a pause in another's rollout": (run(*VAULT_ROLLOUT, shop=range(121, 128)), "pause"),
     "a pause in the overload": (run(shop=range(152, 159)), "pause"),
     "a pause that never ends": (run(shop=range(190, 200)), "pause"),
+    "a fleet that starts late": (run(*ENROLLMENT, fleet=range(130)), ""),
+    "and then pauses": (run(*ENROLLMENT, fleet=range(137)), "pause"),
+    "another's pause before that": (run(*ENROLLMENT, shop=range(112, 119)), "pause"),
     "no write at all": (run(shop=range(200)), "lost pause"),
     "an accusation": (run(Event(155, "accused", "production-1")), "accused"),
     "a refusal in the overload": (run(Event(155, "refused", "shop")), ""),

@@ -12,13 +12,14 @@ from pathlib import Path
 from typing import Final
 
 from support.kube import product
+from support.kube.outside_network import outside_network
 from support.rehearsal.customer import Customer
 from support.rehearsal.judge import judge
 from support.rehearsal.plot import Plot
 from support.rehearsal.provider import IMAGE, PREVIOUS_IMAGE, Provider
 from support.rehearsal.recorder import Recorder
 from support.rehearsal.steps import STEPS, UPGRADE
-from support.rehearsal.timeline import SERVICES, Period, Timeline
+from support.rehearsal.timeline import ENROLL, SERVICES, Period, Timeline
 from support.sandbox.host import packages
 
 FOLDER: Final = product.ROOT / "build" / "rehearsal"
@@ -68,8 +69,8 @@ def run(chosen: Collection[str]) -> None:
     try:
         provider.up()
         os.environ["PATH"] = f"{sandbox.programs}:{os.environ['PATH']}"  # helm renders the operator
-        with recorder.errors_of("rehearsal"):
-            customer = Customer(provider, recorder)
+        with recorder.errors_of("rehearsal"), outside_network(sandbox) as outside:
+            customer = Customer(provider, recorder, outside)
             customer.install(PREVIOUS_IMAGE if UPGRADE in (chosen or STEPS) else IMAGE)
             rehearse(customer, chosen)
         with recorder.errors_of("saving the logs"):
@@ -110,13 +111,20 @@ def report(path: Path) -> bool:
     return not any(verdict.values())
 
 
+def _with_fleet(chosen: Collection[str]) -> list[str]:
+    """The chosen steps in their usual order, and the one that starts the fleet."""
+    if not chosen:
+        return []
+    return [name for name in STEPS if name in chosen or name == ENROLL]
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m support.rehearsal", description=__doc__)
     parser.add_argument("--steps", nargs="*", default=(), choices=STEPS, help="only these, quickly")
     parser.add_argument("--judge", type=Path, metavar="FILE", help="only judge and draw a timeline")
     options = parser.parse_args()
     if options.judge is None:
-        run(dict.fromkeys(options.steps))
+        run(_with_fleet(options.steps))
     sys.exit(0 if report(options.judge or TIMELINE) else 1)
 
 

@@ -1,7 +1,10 @@
-"""The applications' users. They run in a Pod, and print events.
+"""The applications' users. They print events.
 
-`write` makes one write after the other until stdin closes. Each has a new name, and is repeated
-until it is acknowledged. `check` gets the events of these writes on stdin, and reads them all back.
+In a Pod, `write` makes one write after the other until stdin closes. Each has a new name, and is
+repeated until it is acknowledged. `check` gets the events of writes on stdin, and reads them back.
+
+Outside Kubernetes, `report FOLDER` is like `write`, for the devices in that folder.
+`report-once FOLDER` makes one report with each device.
 """
 
 from __future__ import annotations
@@ -16,8 +19,10 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from functools import partial
 from http.client import HTTPException
-from typing import Any, Final
+from pathlib import Path
+from typing import Any, Final, NamedTuple
 from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
@@ -25,14 +30,23 @@ import msgspec
 
 import dwcp
 from dwcp import errors
-from support.rehearsal.fleet import Fleet, stored_reports
-from support.rehearsal.timeline import SERVICES, Event, Kind
+from support.rehearsal.fleet import DEVICES, Fleet, stored_reports
+from support.rehearsal.timeline import FLEET, SERVICES, Event, Kind
 
 CLIENT_DIR: Final = "/etc/dwcp"
 TIMEOUT_S: Final = 10
 RETRY_S: Final = 0.25
-CALLERS: Final = (("keys", 0.4), ("vault", 0.6), ("shop", 1.5), ("shop", 1.3), ("fleet", 0.8))
+CALLERS: Final = (("keys", 0.4), ("vault", 0.6), ("shop", 1.5), ("shop", 1.3))
 """Each caller's service, and its pause in seconds. Two compete for the shop's lock."""
+FLEET_PAUSE_S: Final = 0.8
+
+
+class Caller(NamedTuple):
+    """`write` takes a name, and returns the value that the service has acknowledged."""
+
+    service: str
+    pause_s: float
+    write: Callable[[str], str]
 
 
 def emit(kind: Kind, subject: str, text: str = "") -> None:
@@ -47,32 +61,31 @@ def call(method: str, url: str, body: object = None) -> Any:
         return json.loads(answer.read() or "null")
 
 
-def write_once(client: dwcp.SyncClient, fleet: Fleet, service: str, name: str) -> str:
+def write_once(client: dwcp.SyncClient, service: str, name: str) -> str:
     """Return the value that the service has acknowledged."""
     value = name[::-1]
     if service == "shop":
         return str(call("PUT", f"http://shop:8000/orders/{name}")["invoice"])
     if service == "vault":
         call("PUT", f"http://vault:8200/v1/kv/{name}", {"value": value})
-    elif service == "fleet":
-        fleet.report(name, value)
     else:
         client.put(f"written/{name}", value)
     return value
 
 
-def write(client: dwcp.SyncClient, fleet: Fleet) -> None:
+def keep_writing(*callers: Caller) -> None:
     stop = threading.Event()
 
-    def caller(service: str, pause_s: float) -> None:
+    def call_until_stopped(caller: Caller) -> None:
+        service = caller.service
         name = secrets.token_hex(8)
         wait_s = 0.0
         while not stop.wait(wait_s):
             try:
-                value = write_once(client, fleet, service, name)
+                value = caller.write(name)
                 emit("acknowledged", service, f"{name}={value}")
                 name = secrets.token_hex(8)
-                wait_s = pause_s
+                wait_s = caller.pause_s
             except (OSError, HTTPException, errors.DWCPError) as error:
                 # No metric counts Busy, which comes from the client's own queue.
                 is_http = isinstance(error, HTTPError)
@@ -80,12 +93,31 @@ def write(client: dwcp.SyncClient, fleet: Fleet) -> None:
                 emit("refused" if "Busy(" in text else "retried", service, text)
                 wait_s = RETRY_S
 
-    with ThreadPoolExecutor(len(CALLERS)) as pool:
-        running = [pool.submit(caller, service, pause_s) for service, pause_s in CALLERS]
+    with ThreadPoolExecutor(len(callers)) as pool:
+        running = [pool.submit(call_until_stopped, caller) for caller in callers]
         sys.stdin.read()
         stop.set()
     for future in running:
         future.result()
+
+
+def write(client: dwcp.SyncClient) -> None:
+    callers = [
+        Caller(service, pause_s, partial(write_once, client, service))
+        for service, pause_s in CALLERS
+    ]
+    keep_writing(*callers)
+
+
+def report(fleet: Fleet) -> None:
+    keep_writing(Caller(FLEET, FLEET_PAUSE_S, fleet.report))
+
+
+def report_once(fleet: Fleet) -> None:
+    first = secrets.randbits(64)
+    for number in range(first, first + len(DEVICES)):
+        name = f"{number:x}"
+        emit("acknowledged", FLEET, f"{name}={fleet.report(name)}")
 
 
 def read_secret(name: str) -> str | None:
@@ -114,7 +146,7 @@ def losses(client: dwcp.SyncClient, service: str, written: Mapping[str, str]) ->
         with ThreadPoolExecutor(8) as pool:
             found = dict(zip(written, pool.map(read_secret, written), strict=True))
         yield from differences(written, found)
-    elif service == "fleet":
+    elif service == FLEET:
         all_reports = {}
         for reports, count in stored_reports(client):
             all_reports.update(reports)
@@ -133,24 +165,31 @@ def losses(client: dwcp.SyncClient, service: str, written: Mapping[str, str]) ->
         yield from (f"in the document: {loss}" for loss in differences(written, sales))
 
 
-def check(client: dwcp.SyncClient, fleet: Fleet) -> None:
+def check(client: dwcp.SyncClient) -> None:
     events = msgspec.json.Decoder(Event).decode_lines(sys.stdin.buffer.read())
     for service in SERVICES:
         written = dict(event.text.split("=") for event in events if event.subject == service)
-        write_once(
-            client, fleet, service, secrets.token_hex(8)
-        )  # a restored service must also work
+        if service != FLEET:
+            write_once(client, service, secrets.token_hex(8))  # a restored service must also work
         for loss in losses(client, service, written):
             emit("lost", service, loss)
         emit("checked", service, str(len(written)))
 
 
+def main(command: str, folder: str = CLIENT_DIR) -> None:
+    in_pod = {"write": write, "check": check}
+    outside = {"report": report, "report-once": report_once}
+    if command in in_pod:
+        with dwcp.SyncClient.from_directory(folder) as client:
+            in_pod[command](client)
+            liars = client.liars
+    else:
+        with closing(Fleet(Path(folder))) as fleet:
+            outside[command](fleet)
+        liars = fleet.liars
+    for member, why in liars.items():
+        emit("accused", member, why)
+
+
 if __name__ == "__main__":
-    command = {"write": write, "check": check}[sys.argv[1]]
-    with (
-        dwcp.SyncClient.from_directory(CLIENT_DIR) as connected,
-        closing(Fleet(CLIENT_DIR)) as devices,
-    ):
-        command(connected, devices)
-        for member, why in connected.liars.items():
-            emit("accused", member, why)
+    main(*sys.argv[1:])

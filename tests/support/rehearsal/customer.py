@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import json
+import sys
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
+from support.kube.outside_network import OutsideNetwork
 from support.kube.plugin import User
-from support.kube.product import Cluster
+from support.kube.product import ROOT, Cluster
 from support.rehearsal import manifests
-from support.rehearsal.manifests import ARCHIVE, AUDITOR, NAME, Object
+from support.rehearsal.fleet import DEVICES
+from support.rehearsal.manifests import ARCHIVE, AUDITOR, ENROLLER, NAME, Object
 from support.rehearsal.provider import Provider
 from support.rehearsal.recorder import Recorder
-from support.sandbox.shell import CommandError, wait_until
+from support.sandbox.shell import CommandError, run, wait_until
 
 WAIT_S: Final = 480
 TIMEOUT: Final = f"--timeout={WAIT_S}s"
@@ -24,9 +27,11 @@ CLUSTER: Final = f"dwcpcluster/{NAME}"
 class Customer:
     """Keeps the cluster's manifest, edits it, and applies it again."""
 
-    def __init__(self, provider: Provider, recorder: Recorder) -> None:
+    def __init__(self, provider: Provider, recorder: Recorder, outside: OutsideNetwork) -> None:
         self.provider = provider
         self.recorder = recorder
+        self.outside = outside
+        self._devices = provider.sandbox.layout.state / "devices"
         self.manifest = manifests.cluster()
         self.spec = self.manifest["spec"]
         self.backups = "backups"
@@ -107,6 +112,21 @@ class Customer:
             user = User(Cluster(sandbox, "default", NAME), sandbox.kubeconfig, Path(home))
             return user.run(line, timeout_s=WAIT_S)
 
+    def enroll_devices(self) -> None:
+        """Write the devices' files, from outside. After a recovery, they get the new genesis."""
+        with tempfile.TemporaryDirectory() as folder:
+            exported = Path(folder, ENROLLER)
+            self.plugin(f"export {NAME} {exported} --client {ENROLLER}")
+            enroll = ("device", "enroll", *DEVICES, f"--to={self._devices}", f"--data={exported}")
+            answer = run([*self.outside.enter, sys.executable, "-m", "dwcp_cli", *enroll])
+        self.recorder.add("note", "enroll", answer)
+
+    def fleet_command(self, word: str) -> list[str]:
+        """The command line that runs the devices outside Kubernetes."""
+        python = ("env", f"PYTHONPATH={ROOT / 'tests'}", sys.executable)
+        callers = ("-m", "support.rehearsal.callers", word, str(self._devices))
+        return [*self.outside.enter, *python, *callers]
+
     def stop_applications(self) -> None:
         self.kubectl("scale", "deployment", "shop", "vault", "--replicas=0")
         self.kubectl("delete", "pods", "--selector=app")
@@ -117,6 +137,8 @@ class Customer:
         self.start_shell("checker")
         self.wait_for_applications()
         self.start_shell(AUDITOR)
+        self.enroll_devices()
+        self.recorder.run_callers(self.fleet_command("report-once"))
 
     def wait_for_backup(self, name: str) -> Object:
         self.kubectl("wait", f"dwcpbackup/{name}", "--for=condition=Complete", TIMEOUT)

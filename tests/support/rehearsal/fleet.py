@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
@@ -10,51 +9,58 @@ from typing import Any, Final
 import dwcp
 from dwcp.sync import SyncDoc
 
-DEVICES: Final = 16
+DEVICES: Final = [f"pump-{number}" for number in range(16)]
 RESTART_EVERY: Final = 25
 """After this many reports, a device restarts without waiting until its report is safe."""
 
 
 class Fleet:
-    """The devices share a key. Each has its own connections, and its own folder for documents."""
+    """`folder` has each device's directory, with its key and its documents."""
 
-    def __init__(self, client_dir: str) -> None:
-        self._client_dir = client_dir
-        self._folder = tempfile.TemporaryDirectory()
-        self._clients: dict[int, dwcp.SyncClient] = {}
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._clients: dict[str, dwcp.SyncClient] = {}
         self._reported: set[str] = set()
+        self.liars: dict[str, str] = {}
+        """The members that the stopped devices have accused, and why."""
 
-    def report(self, name: str, value: str) -> None:
-        """Wait until a report is safe. `name` is hexadecimal, and selects the device.
+    def report(self, name: str) -> str:
+        """Wait until a report is safe, and return its value.
 
-        After an error, call this again. The edit is not repeated: the device must remember it.
+        `name` is hexadecimal, and selects the device. After an error, call this again.
+        The edit is not repeated: the device must remember it.
         """
-        device = int(name, 16) % DEVICES
+        device = DEVICES[int(name, 16) % len(DEVICES)]
+        value = name[::-1]
         if name not in self._reported:
             with self._document(device).edit() as edit:
                 edit.set(name, value)
                 edit.increment("count")
             self._reported.add(name)
             if len(self._reported) % RESTART_EVERY == 0:
-                self._clients.pop(device).close()
+                self._stop(device)
         self._document(device).safe()
+        return value
 
-    def _document(self, device: int) -> SyncDoc:
+    def _document(self, device: str) -> SyncDoc:
         if device not in self._clients:
-            folder = Path(self._folder.name, str(device))
-            client = dwcp.SyncClient.from_directory(self._client_dir, documents_dir=folder)
+            folder = self._folder / device
+            client = dwcp.SyncClient.from_directory(folder, documents_dir=folder / "documents")
             self._clients[device] = client
         return self._clients[device].doc(f"reported/{device}")
 
+    def _stop(self, device: str) -> None:
+        with self._clients.pop(device) as client:
+            self.liars.update(client.liars)
+
     def close(self) -> None:
-        for client in self._clients.values():
-            client.close()
-        self._folder.cleanup()
+        for device in list(self._clients):
+            self._stop(device)
 
 
 def stored_reports(client: dwcp.SyncClient) -> Iterator[tuple[dict[str, Any], int]]:
     """Each device's reports, and its count of them, as the cluster has them."""
-    for device in range(DEVICES):
+    for device in DEVICES:
         document = client.doc(f"reported/{device}")
         document.synced()
         reports = dict(document.view())

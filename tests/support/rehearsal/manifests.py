@@ -18,6 +18,8 @@ ARCHIVE: Final = "trail"
 """The name of the audit archive's DWCPBackup, of its claim and of its key."""
 AUDITOR: Final = "auditor"
 """The client that writes and reads the archive. It may not read any value."""
+ENROLLER: Final = "devices"
+"""The client that enrolls the devices."""
 PREFIXES: Final = {
     "shop": ["config/", "invoices/", "locks/", "documents/sales"],
     "batch": ["dwcp-bench/"],

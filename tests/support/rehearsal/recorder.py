@@ -9,9 +9,9 @@ import subprocess
 import threading
 import time
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Any, Final
@@ -23,9 +23,9 @@ from dwcp_operator.kube.objects.names import CLIENT_PORT
 from dwcp_torture.load import Report
 from dwcp_torture.run import CHECK_S_MAX
 from support.kube.exits import NODE_LOST, ExitWatch
-from support.rehearsal.timeline import LOAD, SERVICES, Event, Kind, Timeline
+from support.rehearsal.timeline import FLEET, LOAD, SERVICES, Event, Kind, Timeline
 from support.sandbox.cluster import Sandbox
-from support.sandbox.shell import say, wait_until
+from support.sandbox.shell import run, say, wait_until
 
 COMPONENT: Final = "app.kubernetes.io/component"
 SERVERS: Final = f"--selector={COMPONENT} in (member,gateway)"
@@ -54,6 +54,7 @@ class Recorder:
         self._counts: dict[tuple[str, str], float] = {}
         self._crashes: set[str] = set()
         self._scraping = threading.Lock()
+        self._callers = ExitStack()
 
     def add(self, kind: Kind, subject: str, text: str = "") -> None:
         self._append(msgspec.json.encode(Event(time.time(), kind, subject, text)).decode() + "\n")
@@ -91,9 +92,12 @@ class Recorder:
         """The events so far."""
         return Timeline.read(self._path)
 
-    def _kubectl(self, *words: str) -> subprocess.Popen[str]:
+    def _kubectl(self, *words: str) -> list[str]:
+        return [*self._sandbox.enter, str(self._sandbox.programs / "kubectl"), *words]
+
+    def _start(self, command: Sequence[str]) -> subprocess.Popen[str]:
         return subprocess.Popen(
-            [*self._sandbox.enter, self._sandbox.programs / "kubectl", *words],
+            command,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
@@ -101,17 +105,17 @@ class Recorder:
         )
 
     @contextmanager
-    def _follow(self, take: Callable[[str], None], *words: str) -> Iterator[None]:
+    def _follow(self, take: Callable[[str], None], command: Sequence[str]) -> Iterator[None]:
         """Pass a program's lines to `take`. At the end, close its stdin and let it finish."""
 
         def read() -> None:
-            with self.errors_of(" ".join(words)):
+            with self.errors_of(" ".join(command)):
                 for line in process.stdout:
                     take(line)
                 assert process.stdin.closed, "it ended early"
                 assert process.wait() == 0, f"it ended with code {process.returncode}"
 
-        with self._kubectl(*words) as process, ThreadPoolExecutor(1) as pool:
+        with self._start(command) as process, ThreadPoolExecutor(1) as pool:
             pool.submit(read)
             try:
                 yield
@@ -125,20 +129,29 @@ class Recorder:
 
     @contextmanager
     def load(self) -> Iterator[None]:
-        """Run the callers and torture's clients."""
-
-        def silent() -> str:
-            timeline = self.timeline()
-            return ", ".join(s for s in SERVICES if not timeline.of("acknowledged", s))
-
-        torture = (*_PYTHON, "dwcp_torture.load", "/etc/dwcp", "1", str(TORTURE_PAUSE_S))
-        with (
-            self._follow(self.take_report, *torture),
-            self._follow(self._append, *_CALLERS, "write"),
-        ):
-            wait_until(silent, timeout_s=120, interval_s=1)
+        """Run the callers in the Pod, and torture's clients."""
+        torture = self._kubectl(
+            *_PYTHON, "dwcp_torture.load", "/etc/dwcp", "1", str(TORTURE_PAUSE_S)
+        )
+        with self._callers:
+            self._callers.enter_context(self._follow(self.take_report, torture))
+            self.start_callers(self._kubectl(*_CALLERS, "write"), set(SERVICES) - {FLEET})
             with self.period(LOAD):
                 yield
+
+    def start_callers(self, command: Sequence[str], services: set[str]) -> None:
+        """Run callers until the load ends, and wait for the first write to each service."""
+
+        def silent() -> str:
+            acknowledged = self.timeline().of("acknowledged")
+            return ", ".join(services - {event.subject for event in acknowledged})
+
+        self._callers.enter_context(self._follow(self._append, command))
+        wait_until(silent, timeout_s=120, interval_s=1)
+
+    def run_callers(self, command: Sequence[str]) -> None:
+        """Run callers that end by themselves."""
+        self._append(run(command, timeout_s=CHECK_S_MAX))
 
     def take_report(self, line: str) -> None:
         report = msgspec.json.decode(line, type=Report)
@@ -173,8 +186,9 @@ class Recorder:
                 self.scrape()
 
         def watch() -> None:
+            command = self._kubectl("get", "--raw", _WATCH)
             while not stop.wait(0.1):
-                with self.errors_of("watching"), self._kubectl("get", "--raw", _WATCH) as process:
+                with self.errors_of("watching"), self._start(command) as process:
                     lines = [self.take_status(line) for line in process.stdout]
                     if not lines:  # the last status no longer counts
                         self.take_status('{"type": "DELETED"}')

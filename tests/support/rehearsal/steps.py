@@ -16,14 +16,15 @@ from typing import Final, NamedTuple
 from dwcp_protocol.messages.constants import CLUSTER_VERSION
 from support.rehearsal import manifests
 from support.rehearsal.customer import CLUSTER, TIMEOUT, Customer
-from support.rehearsal.manifests import ARCHIVE, AUDITOR, NAME, Object
+from support.rehearsal.manifests import ARCHIVE, AUDITOR, ENROLLER, NAME, Object
 from support.rehearsal.provider import HOME_ZONE, IMAGE, NEW_NODES, OLD_NODES
 from support.rehearsal.recorder import SERVERS
-from support.rehearsal.timeline import OVERLOAD
+from support.rehearsal.timeline import ENROLL, FLEET, OVERLOAD
 
 UPGRADE: Final = "upgrade"
 WRITTEN: Final = "written/"
 """The prefix of the keys that the Python client writes (callers.py)."""
+FIRST_PUBLIC_PORT: Final = 31_200
 BATCH_CALLERS: Final = 4096
 BACKLOG_S: Final = 8
 """The overload's calls would wait this long on any machine, so some must be refused."""
@@ -52,6 +53,16 @@ def upgrade(customer: Customer, hold_s: float) -> None:
         return customer.status().get("clusterVersion") == CLUSTER_VERSION
 
     customer.until("the new cluster version", is_raised)
+
+
+def enroll(customer: Customer, hold_s: float) -> None:
+    """Give the cluster a public address, and start the fleet outside Kubernetes."""
+    address = f"{customer.outside.node}:{FIRST_PUBLIC_PORT}"
+    customer.spec["public"] = {"address": address, "service": {"type": "NodePort"}}
+    customer.spec["clients"].append({"name": ENROLLER, "write": ["documents/reported/{device}"]})
+    customer.apply_cluster()
+    customer.enroll_devices()
+    customer.recorder.start_callers(customer.fleet_command("report"), {FLEET})
 
 
 def _members_and_claims(customer: Customer) -> set[str]:
@@ -185,7 +196,7 @@ def overload(customer: Customer, hold_s: float) -> None:
 
 
 def rotate_keys(customer: Customer, hold_s: float) -> None:
-    """Every key changes, except those of the auditor, the archive and the rehearsal's client."""
+    """Every key changes, except those of the devices, the auditor, the archive and the checker."""
     _rotate_members_and_admin(customer)
     _rotate_clients(customer)
     _rotate_authority(customer)
@@ -229,7 +240,8 @@ def _rotate_clients(customer: Customer) -> None:
         customer.wait_for_rollout("shop")
     spec["clients"] = [client for client in spec["clients"] if client["name"] not in busy]
     customer.apply_cluster()
-    for name, secret in (("default", "client"), ("batch", "client-batch")):
+    secrets = {"default": "client", "batch": "client-batch", ENROLLER: f"client-{ENROLLER}"}
+    for name, secret in secrets.items():
         annotate = ("annotate", CLUSTER, f"rotate-client.dwcp.dev/{name}=1")
         _replace_file(customer, secret, "client.key", *annotate)
 
@@ -311,7 +323,8 @@ class Step(NamedTuple):
 
 STEPS: Final = {
     "roll-out": Step(2, roll_out),
-    UPGRADE: Step(8, upgrade),
+    UPGRADE: Step(5, upgrade),
+    ENROLL: Step(11, enroll),
     "replace-nodes": Step(16, replace_nodes),
     "undo": Step(24, undo),
     "lose-zone": Step(28, lose_zone),

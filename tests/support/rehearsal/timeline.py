@@ -9,11 +9,14 @@ from typing import Final, Literal, NamedTuple
 
 import msgspec
 
-SERVICES: Final = ("keys", "shop", "vault", "fleet")
+FLEET: Final = "fleet"
+SERVICES: Final = ("keys", "shop", "vault", FLEET)
 """What the callers use: the Python client, the example shop, Vault, and devices with documents."""
 LOAD: Final = "load"
 """The period in which the callers run. The other periods are steps."""
 OVERLOAD: Final = "overload"
+ENROLL: Final = "enroll"
+"""The step that starts the fleet."""
 
 Kind = Literal[
     "began",  # subject: a period
@@ -86,6 +89,8 @@ class Timeline:
     def gaps(self, kind: Kind, subject: str) -> list[Period]:
         """The times between such events under load, also before the first and after the last."""
         start_s, end_s, _ = self.load
+        if subject == FLEET and ENROLL in self.steps:
+            start_s = self.steps[ENROLL].end_s
         times = [e.time_s for e in self.of(kind, subject) if start_s < e.time_s < end_s]
         return [Period(*pair, subject) for pair in pairwise([start_s, *times, end_s])]
 
