@@ -42,14 +42,16 @@ def can_wait(operations: Iterable[Operation]) -> bool:
     return _LOOKUPS.issuperset(map(type, operations))
 
 
-def execution_bytes(operations: Iterable[Operation]) -> int:
-    """The weight of these operations without their size."""
+def execution_bytes(operations: Iterable[Operation], discount: int = TRANSACTION_DISCOUNT) -> int:
+    """The weight of these operations without their size, with `discount` for transactions."""
     total_bytes = 0
     for operation in operations:
         if type(operation) is TxnRequest:
-            branches = map(execution_bytes, (operation.success, operation.failure))
-            inner_bytes = LOOKUP_BYTES * len(operation.compare) + max(branches)
-            total_bytes += WRITE_BYTES + inner_bytes // TRANSACTION_DISCOUNT
+            # Nested transactions get no further discount, or nesting could hide any amount of work.
+            success_bytes = execution_bytes(operation.success, discount=1)
+            failure_bytes = execution_bytes(operation.failure, discount=1)
+            inner_bytes = LOOKUP_BYTES * len(operation.compare) + max(success_bytes, failure_bytes)
+            total_bytes += WRITE_BYTES + inner_bytes // discount
         elif type(operation) is RangeRequest:
             total_bytes += WRITE_BYTES if operation.range_end else LOOKUP_BYTES
         elif type(operation) in _LOOKUPS:

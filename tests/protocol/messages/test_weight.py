@@ -1,0 +1,18 @@
+"""What queues charge for operations."""
+
+from __future__ import annotations
+
+from dwcp_protocol.messages.operations import PutRequest, TxnRequest
+from dwcp_protocol.messages.weight import execution_bytes
+
+PUTS = tuple(PutRequest(b"key-%d" % number, b"") for number in range(100))
+
+
+def test_puts_are_cheaper_in_a_transaction() -> None:
+    assert execution_bytes([TxnRequest(success=PUTS)]) < execution_bytes(PUTS) / 2
+
+
+def test_nesting_makes_a_transaction_no_cheaper() -> None:
+    flat = TxnRequest(success=PUTS)
+    nested = TxnRequest(failure=(TxnRequest(success=(flat,)),))
+    assert execution_bytes([nested]) >= execution_bytes([flat])
