@@ -14,7 +14,6 @@ import asyncio
 import logging
 import math
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Final, NamedTuple, Self
 
 from dwcp import errors
@@ -35,6 +34,7 @@ RENEWALS_PER_TTL: Final = 3
 SAFE_SHARE: Final = 0.9
 """`LostSignal` fires after this fraction of the TTL. The rest is a margin for late timers."""
 REVOKE_S_MAX: Final = 10
+"""How long the end of a block waits for the revocation, which then goes on in the background."""
 RETRY_S: Final = 0.1
 
 _UNCONFIRMED: Final = "the cluster has not confirmed it in time"
@@ -96,7 +96,10 @@ class LeaseKeeper:
         self._loop = asyncio.get_running_loop()
         self._renewed_s = -math.inf
         self._task: asyncio.Task[None] | None = None
-        self._revoked: asyncio.Future[Answered] = self._loop.create_future()
+        self._released: asyncio.Future[None] = self._loop.create_future()
+        """Done once nobody should wait for the revocation any longer."""
+        self._may_have_revoked = False
+        """True if a revocation was sent, and its answer was lost."""
         self._why_lost = ""
 
     @property
@@ -133,12 +136,9 @@ class LeaseKeeper:
         if self._lost.is_set():
             self._why_lost = self._why_lost or _UNCONFIRMED
         self._lost.set_at(None)
-        self._revoked.add_done_callback(self._on_revoked)
-        timeout_ms = min(self.ttl_s, REVOKE_S_MAX) * 1000
-        try:
-            self._driver.submit((LeaseRevokeRequest(self.id),), self._revoked, timeout_ms)
-        except errors.DWCPError as failed:
-            self._revoked.set_exception(failed)
+        timer = self._loop.call_later(min(self.ttl_s, REVOKE_S_MAX), self._on_revocation_late)
+        self._released.add_done_callback(lambda _released: timer.cancel())
+        self._send_revocation()
 
     async def stop(self) -> None:
         """Revoke the lease, and wait for the answer.
@@ -147,7 +147,7 @@ class LeaseKeeper:
         """
         if self._task is not None:
             self.revoke()
-            await asyncio.wait([self._revoked])
+            await asyncio.wait([self._released])
 
     def report_loss(self, error: BaseException | None) -> None:
         """Raise LockLost if the lease was lost. Call this after `stop`.
@@ -194,16 +194,23 @@ class LeaseKeeper:
             if not await self.renew():
                 return
 
-    def _on_close(self) -> asyncio.Future[Answered]:
+    def _on_close(self) -> asyncio.Future[None]:
         if self._task is not None:
             self._why_lost = self._driver.history_guard.proof or "the client was closed"
             self._lost.set()
             self.revoke()
-        return self._revoked
+        return self._released
 
-    def _on_revoked(self, revoked: asyncio.Future[Answered]) -> None:
-        self._driver.releases.discard(self._on_close)
-        outcome = revoked.exception() or revoked.result().results[0]
+    def _send_revocation(self) -> None:
+        answer: asyncio.Future[Answered] = self._loop.create_future()
+        answer.add_done_callback(self._on_revoked)
+        try:
+            self._driver.submit((LeaseRevokeRequest(self.id),), answer, self.ttl_s * 1000)
+        except errors.DWCPError as failed:
+            answer.set_exception(failed)
+
+    def _on_revoked(self, answer: asyncio.Future[Answered]) -> None:
+        outcome = answer.exception() or answer.result().results[0]
         match outcome:
             case LeaseRevokeResponse(deleted=0) if self._lock:
                 self._why_lost = "its key was deleted"
@@ -213,26 +220,33 @@ class LeaseKeeper:
                 if self._why_lost == _UNCONFIRMED:
                     self._why_lost = ""
             case Failure(code=Code.NOT_FOUND):
-                self._why_lost = "the lease has expired or was revoked"
-            case errors.Indeterminate() if self._driver.key.is_rotated:
-                self._revoke_with_new_key()
+                if not self._may_have_revoked:
+                    self._why_lost = "the lease has expired or was revoked"
+            case errors.TimedOut() | errors.Busy() | errors.Indeterminate():
+                # Otherwise a lock would stay taken for a TTL after an outage or a key's rotation.
+                self._may_have_revoked |= isinstance(outcome, errors.Indeterminate)
+                self._loop.call_later(RETRY_S, self._send_revocation)
+                return
             case failed:
                 _log.warning("lease %d was not revoked and will expire: %s", self.id, failed)
+        self._stop_waiting()
 
-    def _revoke_with_new_key(self) -> None:
-        """Repeat the revocation in the background. Otherwise a lock would stay taken for a TTL."""
-        revoked: asyncio.Future[Answered] = self._loop.create_future()
-        revoked.add_done_callback(asyncio.Future.exception)  # if it fails, the lease expires
-        with suppress(errors.DWCPError):
-            self._driver.submit((LeaseRevokeRequest(self.id),), revoked, self.ttl_s * 1000)
+    def _on_revocation_late(self) -> None:
+        _log.warning("lease %d is not revoked yet, trying again. %s", self.id, self._driver.advice)
+        self._stop_waiting()
+
+    def _stop_waiting(self) -> None:
+        self._driver.releases.discard(self._on_close)
+        if not self._released.done():
+            self._released.set_result(None)
 
 
 class Lease:
     """A lease that lives as long as an `async with` block. Get one from `Client.lease`.
 
     The lease is renewed whenever a third of its time to live has passed. A failed renewal is logged
-    and retried. At the end of the block, the lease is revoked. If the revocation fails, the client
-    logs a warning, and the lease expires by itself.
+    and retried. At the end of the block, the lease is revoked. If that takes over 10 s, the client
+    logs a warning, and keeps trying in the background until it is closed.
 
     If the lease was lost, leaving the block raises `LockLost`. A `Lock` behaves the same way.
 

@@ -148,7 +148,7 @@ class Driver:
         self.on_notice: Callable[[bytes, GatewayNotice], None] = lambda _member, _notice: None
         self.place: place.Place = (os.getpid(), None)
         """The process and event loop in which this driver may run. The loop is filled in later."""
-        self.releases: set[Callable[[], asyncio.Future[Answered]]] = set()
+        self.releases: set[Callable[[], asyncio.Future[None]]] = set()
         """Functions that release the client's locks and leases.
 
         `close` calls each function, and waits for the cluster's answers.

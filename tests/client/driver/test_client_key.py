@@ -13,6 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from dwcp import Client, errors
+from dwcp.api import lease
 from dwcp.documents.doc import Doc
 from dwcp.driver.driver import driver_of
 from dwcp_protocol.messages.epoch_chain import CertifiedRecord, successor
@@ -163,7 +164,22 @@ async def test_a_lock_is_released_although_a_rotation_has_cut_off_the_request(
         with losing_requests(client):
             releasing = asyncio.create_task(lock.__aexit__(None, None, None))
             key = await rotation.rotate(client)
-            await releasing
+        rotation.deliver(key)
+        await releasing
+        await client.close()
+        async with rotation.other.lock("lock", timeout_ms=0):
+            pass
+
+
+@pytest.mark.thorough
+async def test_a_lock_is_released_although_the_new_key_arrives_after_its_block(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(lease, "REVOKE_S_MAX", 0.2)
+    async with running(tmp_path) as (rotation, client):
+        async with client.lock("lock", ttl_s=600):
+            key = await rotation.rotate(client)
+        assert "is not revoked yet" in caplog.text
         rotation.deliver(key)
         async with rotation.other.lock("lock", timeout_ms=20_000):
             pass
