@@ -190,6 +190,7 @@ class SessionCore:
         self._views: dict[int, tuple[int, int]] = {}
         """The highest (epoch, view) that each member has reported."""
         self._stamps_ms: dict[int, int] = {}
+        self._agreed_stamp_ms = 0
 
     # --- status -----------------------------------------------------------------------------
 
@@ -234,8 +235,7 @@ class SessionCore:
         This is the (f+1)-th highest time that the members have reported, so f liars cannot push
         the value outside the range of the honest reports.
         """
-        named = (self._stamps_ms.get(member, 0) for member in self.checker.current)
-        return agreed_highest(named, self.checker.f, 0)
+        return self._agreed_stamp_ms
 
     @property
     def session(self) -> int | None:
@@ -340,6 +340,9 @@ class SessionCore:
     def heard_time(self, member: int, stamp_ms: int) -> None:
         """Note the value of the cluster's shared clock that a member has reported."""
         self._stamps_ms[member] = stamp_ms
+        named = (self._stamps_ms.get(current, 0) for current in self.checker.current)
+        # After most members were replaced, keep the old value until the new ones have reported.
+        self._agreed_stamp_ms = agreed_highest(named, self.checker.f, 0) or self._agreed_stamp_ms
 
     def open(self, nonce: bytes, now_ms: int) -> None:
         """Ask for a new session; `nonce` is 16 fresh random bytes."""

@@ -11,6 +11,7 @@ import pytest
 
 from dwcp._session.operation_queue import GROUP_BYTES_MAX, Limits
 from dwcp._session.outcomes import Broken, Declined, Unknown
+from dwcp._session.session import SessionCore
 from dwcp.kv.results import Answered
 from dwcp_protocol.messages.codes import ANSWER_DROPPED, Code
 from dwcp_protocol.messages.envelope import Envelope
@@ -29,6 +30,7 @@ from dwcp_protocol.messages.operations import (
     SessionOpened,
 )
 from dwcp_protocol.messages.reasons import Reason, sentence
+from support.client.epochs import Epochs
 from support.client.members import OK, results
 from support.client.sessions import PUT, answer, body_of, opened, opening, put
 from support.client.world import World
@@ -515,6 +517,19 @@ def test_progress_counts_the_replies_and_rejections_of_a_call() -> None:
     assert (progress.sent, progress.matching, progress.needed) == (True, 1, 2)
     assert (progress.heard, progress.rejected) == ({1}, {2})
     assert not world.core.progress(waiting).sent
+
+
+def test_the_time_stays_known_while_most_members_are_new() -> None:
+    epochs = Epochs()
+    core = SessionCore(epochs.genesis, epochs.admin, epochs.verifier, seed=bytes(16))
+    for member in core.checker.current:
+        core.heard_time(member, 5000)
+    assert core.learn([epochs.replace_member(number) for number in range(3)], 0) is None
+    first, second, *_ = core.checker.current
+    core.heard_time(first, 6000)
+    assert core.stamp_ms == 5000
+    core.heard_time(second, 6000)
+    assert core.stamp_ms == 6000
 
 
 @pytest.mark.parametrize("lie_ms", [0, 2**60])
