@@ -39,9 +39,11 @@ async def main(directory: Path, *, once: bool) -> None:
                 report(wanted, reported)
             except dwcp.NotExecuted as error:  # for example, a full disk
                 print(f"{name} cannot report: {error}")
-            # After a timeout, the client keeps sending the edit. Repeating it would count it twice.
-            with suppress(dwcp.NotEnoughReplies):
+            try:
                 await reported.safe(TIMEOUT_MS)
+            except dwcp.NotEnoughReplies as error:
+                # The client keeps sending the edit. Repeating it would count it twice.
+                print(f"{name} keeps its report: {error}")
             state = reported.view()
             summary = f"{name} runs {state.get('firmware')}, report {state.get('reports')}"
             print(f"{summary} is {reported.status}", flush=True)
