@@ -74,7 +74,10 @@ def create(
     source: Source,
     timeout_s: float,
 ) -> None:
-    """Copy the new rows of the audit trail to an archive. The first run creates it."""
+    """Copy the new rows of the audit trail to an archive. The first run creates it.
+
+    `gaps` counts the gaps since that first run. `verify` also lists those before it.
+    """
 
     async def run(client: Client) -> None:
         try:
