@@ -519,7 +519,7 @@ class Driver:
             return f"This client is waiting: {self.key.problem()}"
         if meets_only_strangers(self._connections.running()):
             return OUTDATED_FILES_ADVICE
-        if is_cut_off(self._connections.running()):
+        if is_cut_off(self._connections.running()) and not self._access.public_address:
             return advice_if_cut_off(self.status_advice, self.key.directory)
         return self.status_advice
 

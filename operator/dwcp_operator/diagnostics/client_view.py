@@ -47,7 +47,7 @@ from dwcp_protocol.messages.epoch_chain import RecordChain
 from dwcp_protocol.messages.records import EpochRecord
 from dwcp_protocol.messages.sites import sites_of
 from dwcp_runtime.files.client_directory import (
-    REPLACED_MEMBERS_ADVICE,
+    advice_if_cut_off,
     new_genesis_in,
     read_directory,
     verified_genesis,
@@ -113,7 +113,7 @@ class ClientView:
         if not seen.has_quorum:
             self._checked_until_s = 0.0  # stop reusing the result of the last test request
         request = as_proof(await self._check(record)) if seen.may_have_quorum else None
-        return status_of(self._genesis, record, by_name, request)
+        return status_of(self._genesis, record, by_name, request, self._directory)
 
     async def reports(self) -> dict[str, Any]:
         """Each member's own verified report as JSON, or the reason why there is none."""
@@ -211,14 +211,18 @@ def status_of(
     record: EpochRecord,
     answers: Mapping[str, Report | str],
     request: RequestResult | None,
+    directory: Path,
 ) -> dict[str, Any]:
-    """Compute the status from the members' answers and the result of the test request."""
+    """Compute the status from the members' answers and the result of the test request.
+
+    `directory` is the client's. It only affects the advice.
+    """
     seen = situation_of(genesis, record, answers, request)
     status = cluster_status(
         seen, generation=0, cluster_id=genesis.cluster_id.hex(), before=None, now=utc_now()
     )
     silent = {name: answer for name, answer in answers.items() if isinstance(answer, str)}
-    doubts = _doubts(seen, silent, request)
+    doubts = _doubts(seen, silent, request, directory)
     known = {k: v for k, v in status.manifest().items() if k not in _UNKNOWN_FIELDS}
     if (sites := sites_of(record)) is not None:
         policy = sites.policy
@@ -257,7 +261,7 @@ def status_of(
 
 
 def _doubts(
-    seen: Situation, silent: Mapping[str, str], request: RequestResult | None
+    seen: Situation, silent: Mapping[str, str], request: RequestResult | None, directory: Path
 ) -> dict[str, dict[str, str]]:
     """Find the conditions that a client cannot determine reliably.
 
@@ -274,7 +278,7 @@ def _doubts(
         if not seen.has_quorum:
             why["Available"] = why["QuorumAtRisk"]
             if len(silent) == seen.n:
-                why["Available"] += f". {REPLACED_MEMBERS_ADVICE}"
+                why["Available"] = advice_if_cut_off(why["Available"], directory)
     if request is not None and not request.was_sent:
         why["Available"] = f"{votes}, but this client cannot send a request: {request.problem}"
     if seen.agreed.epoch is None:

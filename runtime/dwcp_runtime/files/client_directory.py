@@ -50,6 +50,7 @@ ADDRESS_FILE: Final = "public-address"
 DEVICE_FILE: Final = "device.json"
 CLUSTER_FILES: Final = (GENESIS_FILE, EPOCHS_FILE, AUTHORITY_FILE, ADDRESS_FILE)
 REPLACED_MEMBERS_ADVICE: Final = "If all these members were replaced, export this client again"
+INSIDE_ONLY_ADVICE: Final = "This command cannot use the public address: run it beside the members"
 OUTDATED_FILES_ADVICE: Final = (
     "Servers with unknown keys answer at the members' addresses. If all members were replaced, or "
     "the cluster was recovered or restored, export this client again or use its new Secret, and "
@@ -216,10 +217,12 @@ def is_export(directory: Path) -> bool:
 
 
 def advice_if_cut_off(advice: str, directory: Path | None) -> str:
-    """Extend `advice` for a client that reaches none of the members that it knows."""
-    if directory is not None and is_export(directory):
-        return f"{advice}. {REPLACED_MEMBERS_ADVICE}"
-    return advice
+    """Extend `advice` for a caller that reaches none of the members at their own addresses."""
+    if directory is None or not is_export(directory):
+        return advice
+    if os.access(directory / ADDRESS_FILE, os.F_OK):
+        return f"{advice}. {INSIDE_ONLY_ADVICE}. {REPLACED_MEMBERS_ADVICE}"
+    return f"{advice}. {REPLACED_MEMBERS_ADVICE}"
 
 
 def status_advice(directory: Path) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 from dwcp_operator.diagnostics.client_view import status_of
@@ -31,7 +32,7 @@ SUCCESS = RequestResult()
 def status(*first_answers: Report | str, request: RequestResult | None = SUCCESS) -> dict[str, Any]:
     """The status if the first members give these answers and the others are honest."""
     answers = dict(zip(NAMES, [*first_answers, *[HONEST] * 4], strict=False))
-    tree = status_of(GENESIS, GENESIS, answers, request)
+    tree = status_of(GENESIS, GENESIS, answers, request, Path("exported"))
     return tree | {condition["type"]: condition["status"] for condition in tree["conditions"]}
 
 
