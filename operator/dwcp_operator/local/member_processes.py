@@ -150,12 +150,16 @@ class MemberProcesses:
         *,
         revision: str,
         variables: Mapping[str, str] | None = None,
+        public_listen: tuple[str, int] | None = None,
     ) -> None:
         """Start a member. If one of its ports is in use, record a failed attempt instead."""
         run = self.poll(member.name)
         if run.process is not None:
             return
-        taken = [port for port in member.own_ports if not ports.is_free(port)]
+        needed = [(ports.LOOPBACK, port) for port in member.own_ports]
+        if public_listen is not None:
+            needed.append(public_listen)
+        taken = [port for host, port in needed if not ports.is_free(port, host)]
         if taken:
             run.attempts += 1
             run.stopped_at = time.monotonic()

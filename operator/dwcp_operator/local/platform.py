@@ -376,10 +376,11 @@ class LocalPlatform:
             await Keyring(self).ensure_token(name)
         command = member_command(self._layout, self._file, ports)
         command += template.arguments()
+        public_listen = None
         if (address := template.public_address) is not None:
             host, _ = split_address(address)
-            listen = join_address(listen_host(host), public_port(address, name))
-            command += ["--public-listen", listen]
+            public_listen = listen_host(host), public_port(address, name)
+            command += ["--public-listen", join_address(*public_listen)]
         if site is not None:
             command += ["--site-key", site_public_key(self.secret(SITE), self.status).hex()]
         if self._layout.token(name).exists():
@@ -387,7 +388,13 @@ class LocalPlatform:
         if self._layout.origin.exists() and name not in self._joining:
             command += ["--restore", str(self._layout.backup)]
         tracing = tracing_variables(template.tracing, f"{self._file.name}-member")
-        self._processes.start(ports, command, revision=template.revision, variables=tracing)
+        self._processes.start(
+            ports,
+            command,
+            revision=template.revision,
+            variables=tracing,
+            public_listen=public_listen,
+        )
 
     async def restart_member(self, name: str, template: PodTemplate) -> bool:
         """Ask the member to stop. The reconcile loop will start it again.

@@ -41,6 +41,8 @@ from dwcp_protocol.messages.constants import STATE_FORMAT
 from dwcp_protocol.messages.records import CLUSTER_ID_BYTES
 from dwcp_runtime.files.atomic import DRAFTS, write_once
 from dwcp_runtime.files.gitignore import GITIGNORE, ignore_data_directory
+from dwcp_runtime.net.addresses import listen_host, split_address
+from dwcp_runtime.net.public_address import PORTS, ports_of
 from dwcp_runtime.progress import OnProgress, ignore_progress
 
 
@@ -91,6 +93,19 @@ def check_new(path: Path, wanted: DWCPCluster) -> None:
     if path.exists():
         _check_unused(path)
         _check_prepared_restore(Layout(path.absolute()), wanted.spec)
+    if wanted.spec.public is not None:
+        _check_public_ports(wanted.spec.public.address)
+
+
+def _check_public_ports(address: str) -> None:
+    """Check all ports, or a restored copy could settle among those of the original cluster."""
+    host, _ = split_address(address)
+    for port in ports_of(address):
+        if not ports.is_free(port, listen_host(host)):
+            raise RefusedChangeError(
+                f"spec.public.address needs {PORTS} free ports, but another process has port "
+                f"{port}: choose another address, or remove spec.public from the manifest"
+            )
 
 
 def _check_unused(path: Path) -> None:

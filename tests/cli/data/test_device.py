@@ -113,6 +113,24 @@ def test_devices_are_enrolled_listed_followed_and_revoked(fleet: Fleet) -> None:
     assert fleet.admin.here("doc delete", "reported/", "--prefix") == "deleted 2\n"
 
 
+def test_a_second_cluster_cannot_use_the_same_public_ports(fleet: Fleet, tmp_path: Path) -> None:
+    host, _, first = fleet.address.partition(":")
+    overlapping = {"address": f"{host}:{int(first) - 10}"}
+    second = Local(tmp_path / "second")
+    refusal = second.refused("up", "-f", str(manifest_with(tmp_path, public=overlapping)))
+    assert (
+        f"spec.public.address needs 20 free ports, but another process has port {first}" in refusal
+    )
+    assert not second.root.exists()
+
+
+def test_commands_say_that_they_cannot_use_the_public_address(fleet: Fleet) -> None:
+    fleet.cluster.here("down")
+    for command in ("status", "links", "admin verify-chain"):
+        ended = fleet.admin.dwcp(command)
+        assert "cannot use the public address" in " ".join((ended.stdout + ended.stderr).split())
+
+
 @pytest.mark.slow
 def test_a_device_sleeps_through_the_replacement_of_all_members(fleet: Fleet) -> None:
     fleet.enroll("pump")
