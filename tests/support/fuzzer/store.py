@@ -36,6 +36,7 @@ from dwcp_protocol.messages.constants import (
     MAX_ENVELOPE_BYTES,
     MAX_ENVELOPE_OPERATIONS,
 )
+from dwcp_protocol.messages.documents import devices
 from dwcp_protocol.messages.envelope import Envelope, EnvelopeBody, decode_body, decode_results
 from dwcp_protocol.messages.operations import reads_only
 from dwcp_protocol.messages.query import Query, QueryBody
@@ -112,7 +113,11 @@ class Round:
         self.report = report
         self.draw = draw
         self.large = large
-        rights = {"limited": draw.choice(LIMITED), "other": draw.choice((ALL_RIGHTS, *LIMITED))}
+        rights = {
+            "limited": draw.choice(LIMITED),
+            "other": draw.choice((ALL_RIGHTS, *LIMITED)),
+            "fleet": ClientRights(read=("documents/wanted",), write=("documents/{device}",)),
+        }
         self.members = Members(others=tuple(rights), rights=rights)
         genesis = self.members.genesis
         modes = replace(genesis.settings.modes, detect=True, dwell_ms=0, cooldown_ms=0)
@@ -144,6 +149,7 @@ class Round:
             self.order: 2,
             self.repeat: 2,
             self.archive: 2,
+            self.manage_devices: 4,
         }
         for number in range(STEPS):
             self.learn()
@@ -257,6 +263,17 @@ class Round:
                 self.send([audit.TrailRequest(audit.TrailPosition(cursors))])
         if self.draw.random() < 0.5:
             self.send([audit.ArchiveForgetRequest(archive_id)])
+
+    def manage_devices(self) -> None:
+        """Use the one client that may have devices, and few names, so that they collide."""
+        name = self.draw.choice(("pump", "valve"))
+        key = self.draw.choice(self.clients)
+        operations = (
+            devices.DeviceEnrollRequest(((name, key),)),
+            devices.DeviceRevokeRequest(name),
+            self.values.of(devices.DeviceEnrollRequest, wide=self.draw.random() < 0.1),
+        )
+        self.send([self.draw.choice(operations)], self.clients[-1])
 
     def moved(self, cursor: audit.Cursor) -> audit.Cursor:
         field = self.draw.choice(("start", "block", "offset"))

@@ -63,6 +63,8 @@ def shown_to_the_operator() -> list[Target]:
     certificate = genesis.members[1].certificate
     identity = msgspec.json.encode(Identity.signed("test-1", certificate, signer, TOKEN))
     status = msgspec.json.encode(STATUS)
+    # Mutations rarely hit the name, which is the only field that is checked.
+    anothers_status = msgspec.json.encode(msgspec.structs.replace(STATUS, name="test-2"))
 
     def sign(message: bytes) -> str:
         return b64encode(signer.sign(scope.signing_bytes("status", message))).decode()
@@ -106,7 +108,7 @@ def shown_to_the_operator() -> list[Target]:
     signed_genesis = encode(MEMBERS.signed_genesis())
     return [
         Target("Identity", [identity], refused_or(take_identity)),
-        Target("Status (signed)", [status], refused_or(take_status)),
+        Target("Status (signed)", [status, anothers_status], refused_or(take_status)),
         Target("DWCP-Signature", [sign(b"another").encode()], refused_or(take_signature)),
         Target(
             "KeyRequest", [encode(request)], taken_or_not(decoder_of(KeyRequest), take_key_request)
