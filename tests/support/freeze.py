@@ -23,6 +23,7 @@ from tools.commands import ROOT
 
 FROZEN: Final[dict[int, str]] = {
     2: "b4aa53c8f60e5d6c6a40d9d597385ef525500fbf",
+    3: "9c01da76fffe4de7f4fde829c8962099b14063e3",
 }
 """The frozen cluster versions, each with the commit of its release."""
 
