@@ -221,10 +221,7 @@ async def test_renewals_outlast_the_window_of_a_session_behind_a_large_reply(
         assert len((await large).prev_kvs) == 10
 
 
-async def test_concurrent_reads_of_the_largest_size_keep_their_connections(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("dwcp._session.operation_queue.SCAN_BYTES", 0)  # all fit into the window
+async def test_concurrent_reads_of_the_largest_size_keep_their_connections(tmp_path: Path) -> None:
     apart = Limits(envelope_operations_max=1, apart_ms=0)
     async with behind_proxy(tmp_path, "Crash", apart, is_shared=True) as (client, link):
         await asyncio.gather(*(client.put(f"k/{n}", VALUE) for n in range(20)))
