@@ -304,7 +304,7 @@ def write_documents(root: Path, promises: Promises) -> None:
             file.keep_ages({f"document {count}": ((0.0, b"x" * 6000),)})
             promises["commits"] = count
             if count == 2:  # this also moves SQLite's log into its database
-                file.replace(Dump("other", b"y" * 9000, (), ()))
+                file.replace_all([Dump("other", b"y" * 9000, (), ())])
 
 
 def start_documents(root: Path, promises: Promises) -> None:
@@ -367,11 +367,11 @@ def repair_documents(root: Path, promises: Promises) -> None:
     """Needs syncs.c. Only memory has the first document, as if its row were damaged."""
     lost, intact, later = (Dump(name, b"x" * 6000, (), ()) for name in ("lost", "intact", "later"))
     with closing(MemberDocumentFile(root / "documents.db")) as file:
-        file.replace(intact)
+        file.replace_all([intact])
         promises["intact"] = True
         file.rebuild([lost, intact])
         promises["lost"] = True
-        file.replace(later)
+        file.replace_all([later])
         promises["later"] = True
 
 
