@@ -155,6 +155,8 @@ class Conversation:
         self.connected: frozenset[int] = frozenset()
         """The members whose connections are open. One that is also down is frozen."""
         self.now_ms = 1000
+        self.round_trip_ms = 0
+        """What the members have measured."""
         self.delay_ms = 0
         """How long each member has been delayed recently."""
 
@@ -356,7 +358,16 @@ class Conversation:
         for member in range(self.n):
             if member not in self.down:
                 wall_ms = WALL_MS + self.now_ms + self.wall_shift_ms[member]
-                self.feed(member, Tick(self.now_ms, wall_ms, self.delay_ms, self.connected))
+                self.feed(
+                    member,
+                    Tick(
+                        self.now_ms,
+                        wall_ms,
+                        self.delay_ms,
+                        self.connected,
+                        round_trip_ms=self.round_trip_ms,
+                    ),
+                )
 
     def crash(self, member: int) -> None:
         """Stop a member, but keep its disk."""

@@ -19,6 +19,7 @@ def test_a_long_queue_causes_no_view_change() -> None:
     executed, the timer restarts for another waiting request.)"""
     talk = DelayedConversation(timeout_ms=2000)
     talk.delay_ms = 150
+    talk.round_trip_ms = 300
     for number in range(200):
         envelope = talk.envelope(f"k{number}", "x" * 300_000)
         for member in range(4):
