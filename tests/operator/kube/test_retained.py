@@ -410,7 +410,7 @@ def start_readers(shop: Namespace, *killed: str) -> None:
 
 
 def url_of(member: str) -> str:
-    return f"https://127.0.1.{member[-1]}:{SERVE_PORT}/backup#{member}-{TAG}"
+    return f"https://127.0.1.{member[-1]}:{SERVE_PORT}/backup#{member}"
 
 
 def restore_arguments(shop: Namespace) -> list[str]:
