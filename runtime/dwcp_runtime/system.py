@@ -133,6 +133,15 @@ def lock(fd: int, *, wait: bool = False) -> None:
         fcntl.flock(fd, fcntl.LOCK_EX if wait else fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
+def close_locked(fd: int) -> None:
+    """Close a locked file, so that it can be locked again at once."""
+    # Closing is not enough. A subprocess that another thread is just starting shares the lock.
+    if sys.platform != "win32":
+        with suppress(OSError):  # in a forked child, this descriptor is no longer the file
+            fcntl.flock(fd, fcntl.LOCK_UN)
+    os.close(fd)
+
+
 def _detach_private_files() -> None:
     """Keep a child from writing into its parent's connections, and from holding its file locks."""
     for owner, fileno in private_files.items():

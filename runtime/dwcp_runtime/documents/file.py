@@ -79,7 +79,7 @@ class DocumentFile:
         try:
             self._connect()
         except BaseException:
-            os.close(self._lock)
+            system.close_locked(self._lock)
             raise
         system.private_files[self._lock_path] = lambda: self._lock
 
@@ -252,7 +252,7 @@ class DocumentFile:
         with self._write_lock:
             self._db.close()
         del system.private_files[self._lock_path]
-        os.close(self._lock)
+        system.close_locked(self._lock)
 
     @contextmanager
     def _transaction(self) -> Iterator[sqlite3.Connection]:

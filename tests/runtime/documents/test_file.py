@@ -230,3 +230,13 @@ def test_documents_are_foreign_until_they_are_replaced(tmp_path: Path) -> None:
         file.replace_all([Dump("notes", None, (), ())])
         assert file.enter(b"restored", ["notes", "plan", "later"]) == {"plan"}
         assert file.enter(b"old", ["notes", "plan", "later"]) == {"notes", "later"}
+
+
+def test_a_closed_file_is_free_although_a_subprocess_is_just_starting(tmp_path: Path) -> None:
+    file = DocumentFile(tmp_path / "documents.db")
+    inherited = os.dup(file._lock)  # a child has every descriptor until it starts its program
+    try:
+        file.close()
+        DocumentFile(tmp_path / "documents.db").close()
+    finally:
+        os.close(inherited)
