@@ -12,16 +12,21 @@ archive, so that a reader can detect tampering. A run repeats these steps until 
 from __future__ import annotations
 
 from asyncio import to_thread
+from typing import TypeVar
 
 from dwcp.client import Client
-from dwcp.driver.driver import driver_of
-from dwcp.errors import BadReceipt
+from dwcp.driver.driver import Driver, driver_of
+from dwcp.errors import BadReceipt, Indeterminate, NotEnoughReplies
+from dwcp.kv.results import Header
 from dwcp.proofs.receipts import check_receipt
 from dwcp.proofs.trail import PAGES_MAX
 from dwcp_maintenance.audit.location import ArchiveError, Location
 from dwcp_protocol.messages import audit
 from dwcp_protocol.messages.audit import Archive
+from dwcp_protocol.messages.operations import Operation
 from dwcp_protocol.trusted_history import RefutedError, TrustedHistory
+
+_Response = TypeVar("_Response")
 
 
 async def find_archives(client: Client, archive_id: bytes | None = None) -> tuple[Archive, ...]:
@@ -33,6 +38,18 @@ async def find_archives(client: Client, archive_id: bytes | None = None) -> tupl
 async def forget_archive(client: Client, archive_id: bytes) -> None:
     """Make the members forget an archive. Raises DWCPError."""
     await driver_of(client).ask(audit.ArchiveForgetRequest(archive_id), audit.ArchiveList)
+
+
+async def _ask(
+    driver: Driver, request: Operation, kind: type[_Response], *, receipt: bool = False
+) -> tuple[Header, _Response]:
+    """Send a request that is safe to repeat, and repeat it if a key's rotation has cut it off."""
+    try:
+        return await driver.ask(request, kind, receipt=receipt)
+    except NotEnoughReplies:
+        raise  # the caller's time is up
+    except Indeterminate:
+        return await driver.ask(request, kind, receipt=receipt)
 
 
 class Archiver:
@@ -54,7 +71,7 @@ class Archiver:
         await to_thread(self._check_location, genesis, before)
         for _ in range(PAGES_MAX):
             request = audit.ArchivePrepareRequest(archive_id)
-            _, prepared = await driver.ask(request, audit.ArchivePrepared)
+            _, prepared = await _ask(driver, request, audit.ArchivePrepared)
             archive = prepared.archive
             committed_parts = archive.parts - 1 if prepared.part else archive.parts
             if committed_parts < stored_parts:
@@ -67,7 +84,7 @@ class Archiver:
             # Commit even without new rows. The members may have changed since the last run, and we
             # want a receipt that the current members have signed.
             commit = audit.ArchiveCommitRequest(archive_id, archive.hash())
-            header, _ = await driver.ask(commit, audit.ArchiveCommitted, receipt=True)
+            header, _ = await _ask(driver, commit, audit.ArchiveCommitted, receipt=True)
             await to_thread(self._location.write_receipt, genesis, header.receipt)
             self.added_rows = archive.rows - (before.rows if before else 0)
             self.added_gaps = archive.gaps - (before.gaps if before else 0)

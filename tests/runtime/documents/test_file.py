@@ -18,6 +18,7 @@ import pytest
 
 from dwcp_protocol.crdt.document import Dump
 from dwcp_protocol.messages.documents.operations import Operation
+from dwcp_runtime import system
 from dwcp_runtime.documents.errors import DocumentFileBusy, DocumentFileError, DocumentFileFull
 from dwcp_runtime.documents.file import DocumentFile
 from support.client.documents import write
@@ -234,7 +235,8 @@ def test_documents_are_foreign_until_they_are_replaced(tmp_path: Path) -> None:
 
 def test_a_closed_file_is_free_although_a_subprocess_is_just_starting(tmp_path: Path) -> None:
     file = DocumentFile(tmp_path / "documents.db")
-    inherited = os.dup(file._lock)  # a child has every descriptor until it starts its program
+    lock = system.private_files[tmp_path.resolve() / "documents.db.lock"]()
+    inherited = os.dup(lock)  # a child has every descriptor until it starts its program
     try:
         file.close()
         DocumentFile(tmp_path / "documents.db").close()
