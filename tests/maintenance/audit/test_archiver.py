@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import io
 import shutil
+import threading
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -15,9 +17,18 @@ from dwcp_maintenance.audit.archiver import Archiver, forget_archive
 from dwcp_maintenance.audit.filter import Filter
 from dwcp_maintenance.audit.history import History, Spool
 from dwcp_maintenance.audit.location import ID_FILE, ArchiveError, Location, receipt_name
-from dwcp_protocol.messages.audit import Archive, ArchivePrepared, ArchivePrepareRequest, TrailPage
+from dwcp_protocol.messages.audit import (
+    Archive,
+    ArchivePrepared,
+    ArchivePrepareRequest,
+    PartTree,
+    TrailPage,
+)
 from dwcp_protocol.messages.constants import MAX_KEY_BYTES, TRAIL_PAGE_BYTES
 from support.client.in_process import connected_cluster
+from support.client.inside import losing_requests
+from support.client.rotation import rotating_cluster
+from support.wait import until
 
 pytestmark = pytest.mark.thorough
 
@@ -130,3 +141,34 @@ async def test_a_run_repairs_the_id_or_the_receipt(client: Client, folder: Path)
         damage()
         assert await archive(client, folder) == archived
         assert id_file.read_bytes() == genuine
+
+
+class PausingLocation(Location):
+    """Holds a run just before it commits a part."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(str(path), None)
+        self.has_paused = threading.Event()
+        self.may_go_on = threading.Event()
+
+    def write_part(self, tree: PartTree, part: bytes) -> None:
+        super().write_part(tree, part)
+        self.has_paused.set()
+        assert self.may_go_on.wait(20)
+
+
+@pytest.mark.thorough
+async def test_a_run_outlasts_the_rotation_of_its_key(tmp_path: Path) -> None:
+    location = PausingLocation(tmp_path / "archive")
+    async with (
+        rotating_cluster(tmp_path) as rotation,
+        Client.from_directory(rotation.directory) as client,
+    ):
+        await client.put("key", "value")
+        running = asyncio.create_task(Archiver(location).run(client))
+        await until(location.has_paused.is_set, what="a stored part")
+        with losing_requests(client):
+            location.may_go_on.set()
+            key = await rotation.rotate(client)
+        rotation.deliver(key)
+        assert (await running).rows >= 1
