@@ -25,7 +25,13 @@ import msgspec
 from dwcp_protocol.messages.epoch_chain import RecordChain, records_file
 from dwcp_protocol.messages.records import EpochRecord, Member
 from dwcp_runtime import system
-from dwcp_runtime.files.client_directory import LEARNED_FILE, is_export, known_records
+from dwcp_runtime.files.client_directory import (
+    LEARNED_FILE,
+    is_export,
+    known_records,
+    learned_records,
+    stored_records,
+)
 
 SECRET_DELAY_S: Final = 300.0
 """How long the operator and Kubernetes may take to update a mounted Secret."""
@@ -38,7 +44,7 @@ def save_new_members(directory: Path | None, chain: RecordChain, before: Sequenc
     if directory is None or chain.current.members == before or not is_export(directory):
         return
     try:
-        if _newest_in(directory, chain.genesis).epoch < chain.current.epoch:
+        if _is_worth_saving(directory, chain):
             _replace(directory / LEARNED_FILE, records_file(chain.shortest()))
     except (OSError, msgspec.DecodeError) as error:
         problem = getattr(error, "strerror", None) or str(error)
@@ -47,6 +53,17 @@ def save_new_members(directory: Path | None, chain: RecordChain, before: Sequenc
             asyncio.get_running_loop().call_later(SECRET_DELAY_S, _warn_if_outdated, *arguments)
         else:
             _warn_if_outdated(*arguments)
+
+
+def _is_worth_saving(directory: Path, chain: RecordChain) -> bool:
+    """False if the owner's records are as new as `chain`, or another process has saved newer ones.
+
+    This runs on the event loop, so it must not verify the records of all past years again.
+    """
+    stored = stored_records(directory)
+    if stored and stored[-1].record.epoch >= chain.current.epoch:
+        return False
+    return not learned_records(directory, chain.genesis, chain.current)
 
 
 def _newest_in(directory: Path, genesis: EpochRecord) -> EpochRecord:

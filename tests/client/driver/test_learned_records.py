@@ -13,9 +13,11 @@ from msgspec.structs import replace
 from dwcp import SyncClient, errors
 from dwcp.driver import learned_records
 from dwcp.proofs.trust_sources import load_history
-from dwcp_protocol.messages.epoch_chain import records_file
+from dwcp_protocol.messages.epoch_chain import read_records, records_file
 from dwcp_runtime.files.client_directory import LEARNED_FILE, read_directory
+from dwcp_runtime.identity import Ed25519Verifier
 from support.cli.local import QUICKSTART, Local, local_cluster
+from support.client.epochs import Epochs
 from support.wait import until_sync
 
 ADVICE = "export this client again"
@@ -102,3 +104,17 @@ def assert_continues_after_export(cluster: Local, offline: Local) -> None:
             client.put("key", "late", timeout_ms=1000)
         export(cluster, offline.root.name)
         client.put("key", "late", timeout_ms=30_000)
+
+
+def test_saving_new_members_checks_no_old_signature(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    checked = []
+    monkeypatch.setattr(Ed25519Verifier, "verify", lambda *signed: checked.append(signed))
+    epochs = Epochs()
+    for number in range(4):
+        before = epochs.record.members
+        epochs.replace_member(number)
+        learned_records.save_new_members(tmp_path, epochs.chain(epochs.certified), before)
+    assert read_records((tmp_path / LEARNED_FILE).read_bytes()) == tuple(epochs.certified)
+    assert not checked
