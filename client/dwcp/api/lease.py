@@ -141,7 +141,7 @@ class LeaseKeeper:
         self._send_revocation()
 
     async def stop(self) -> None:
-        """Revoke the lease, and wait for the answer.
+        """Revoke the lease, and wait up to REVOKE_S_MAX for the answer.
 
         The revocation continues even if the caller is cancelled.
         """
