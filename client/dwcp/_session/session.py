@@ -79,6 +79,7 @@ from typing import Final
 
 import msgspec
 
+from dwcp._session.cluster_time import ClusterTime
 from dwcp._session.current_session import CurrentSession
 from dwcp._session.in_flight import (
     INDETERMINATE,
@@ -189,8 +190,7 @@ class SessionCore:
         self._connected: set[int] = set()
         self._views: dict[int, tuple[int, int]] = {}
         """The highest (epoch, view) that each member has reported."""
-        self._stamps_ms: dict[int, int] = {}
-        self._agreed_stamp_ms = 0
+        self._time = ClusterTime()
 
     # --- status -----------------------------------------------------------------------------
 
@@ -230,12 +230,8 @@ class SessionCore:
 
     @property
     def stamp_ms(self) -> int:
-        """A recent value of the cluster's shared clock.
-
-        This is the (f+1)-th highest time that the members have reported, so f liars cannot push
-        the value outside the range of the honest reports.
-        """
-        return self._agreed_stamp_ms
+        """A recent value of the cluster's shared clock."""
+        return self._time.stamp_ms
 
     @property
     def session(self) -> int | None:
@@ -339,10 +335,7 @@ class SessionCore:
 
     def heard_time(self, member: int, stamp_ms: int) -> None:
         """Note the value of the cluster's shared clock that a member has reported."""
-        self._stamps_ms[member] = stamp_ms
-        named = (self._stamps_ms.get(current, 0) for current in self.checker.current)
-        # After most members were replaced, keep the old value until the new ones have reported.
-        self._agreed_stamp_ms = agreed_highest(named, self.checker.f, 0) or self._agreed_stamp_ms
+        self._time.heard(member, stamp_ms, self.checker)
 
     def open(self, nonce: bytes, now_ms: int) -> None:
         """Ask for a new session; `nonce` is 16 fresh random bytes."""
