@@ -13,6 +13,7 @@ from aiohttp import web
 from dwcp_console.server import BODY_BYTES_MAX, PREFIX, Console
 from dwcp_console.site import ConsoleHost
 from dwcp_gateway.process import stop_on_signal
+from dwcp_runtime.server.garbage_collection import releasing_memory
 from dwcp_runtime.server.http_server import (
     CONSOLE_LINE_BYTES_MAX,
     HttpServer,
@@ -61,7 +62,8 @@ async def serve(
             host = "127.0.0.1" if context is None else ""
             bound_port = await server.start(host, port, context)
             on_ready(bound_port)
-            await stop.wait()
+            with releasing_memory():
+                await stop.wait()
         finally:
             await server.close()
 

@@ -42,7 +42,7 @@ from dwcp_runtime.files.client_directory import (
 from dwcp_runtime.logs.json_log import ensure_logging
 from dwcp_runtime.net.addresses import join_address
 from dwcp_runtime.server.event_loop import EventLoop
-from dwcp_runtime.server.garbage_collection import collect_periodically, collect_rarely
+from dwcp_runtime.server.garbage_collection import collect_rarely, releasing_memory
 from dwcp_runtime.server.http_server import HttpServer
 from dwcp_runtime.server.readiness import KubeletProbes
 from dwcp_runtime.text.os_errors import explain
@@ -212,7 +212,7 @@ async def _serve_cluster(
         stack.callback(asyncio.create_task(following).cancel)
         on_ready(url)
         collect_rarely()
-        stack.callback(asyncio.create_task(collect_periodically()).cancel)
+        stack.enter_context(releasing_memory())
         while not stop.is_set():
             if _was_recovered(options, backends.own.driver.genesis):
                 _log.warning("the cluster was recovered: connecting again")

@@ -19,6 +19,7 @@ from dwcp_operator.kube.process.options import OperatorOptions, OptionError, fro
 from dwcp_operator.kube.process.scope import survey
 from dwcp_runtime.logs.json_log import configure_logging
 from dwcp_runtime.server.event_loop import EventLoop
+from dwcp_runtime.server.garbage_collection import releasing_memory
 
 EXIT_REFUSED = 78
 """The configuration cannot be used (sysexits EX_CONFIG)."""
@@ -33,15 +34,16 @@ async def run(options: OperatorOptions) -> None:
     # kopf starts reconciling only after it has listed the objects in every namespace. A namespace
     # that we cannot read, such as a deleted one, would block all others.
     readable_namespaces = [name for name in options.namespaces if name not in scope.forbidden]
-    await kopf.operator(
-        # Without an identity, kopf looks up the name of the Unix user. That fails if the
-        # container's user has only a numeric id.
-        identity=options.identity,  # type: ignore[arg-type]
-        clusterwide=not options.namespaces,
-        namespaces=readable_namespaces or options.namespaces,
-        liveness_endpoint=options.liveness_url,
-        memo=kopf.Memo(scope=scope),
-    )
+    with releasing_memory():
+        await kopf.operator(
+            # Without an identity, kopf looks up the name of the Unix user. That fails if the
+            # container's user has only a numeric id.
+            identity=options.identity,  # type: ignore[arg-type]
+            clusterwide=not options.namespaces,
+            namespaces=readable_namespaces or options.namespaces,
+            liveness_endpoint=options.liveness_url,
+            memo=kopf.Memo(scope=scope),
+        )
 
 
 def main() -> None:

@@ -27,7 +27,7 @@ from typing import Any, Final, get_args
 import click
 
 from dwcp_runtime.server.event_loop import EventLoop, on_loop_error
-from dwcp_runtime.server.garbage_collection import collect_periodically, collect_rarely
+from dwcp_runtime.server.garbage_collection import collect_rarely, releasing_memory
 
 if __name__ == "__main__":
     collect_rarely()  # otherwise, garbage collection takes a tenth of the startup time
@@ -40,7 +40,6 @@ from dwcp_replica.node.supervisor import leaves
 from dwcp_replica.node.watchdog import Watchdog
 from dwcp_replica.store.failed_steps import MachineError
 from dwcp_replica.store.machine import load_machine
-from dwcp_runtime import system
 from dwcp_runtime.logs.json_log import LogFormat, configure_logging
 from dwcp_runtime.tls.certificates import TlsFiles
 
@@ -178,7 +177,6 @@ def _run(config: NodeConfig) -> int:
     """Run the event loop. Any unhandled error is logged and ends the process."""
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     collect_rarely(GARBAGE_OBJECTS)
-    system.map_large_buffers()
     try:
         with asyncio.Runner(loop_factory=EventLoop) as runner:
             return runner.run(_run_process(config))
@@ -198,12 +196,11 @@ async def _run_process(config: NodeConfig) -> int:
     watchdog = Watchdog(config.data, lambda: process.running.store if process.running else None)
     process.long_work = watchdog.long_work
     watching = asyncio.create_task(watchdog.run())
-    collecting = asyncio.create_task(collect_periodically())
     try:
-        return await process.run()
+        with releasing_memory():
+            return await process.run()
     finally:
         watching.cancel()
-        collecting.cancel()
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

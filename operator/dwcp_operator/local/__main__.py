@@ -15,7 +15,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from dwcp_runtime.server.garbage_collection import collect_periodically, collect_rarely
+from dwcp_runtime.server.garbage_collection import collect_rarely
 
 if __name__ == "__main__":
     # Do this before the other imports. Otherwise garbage collection would take a tenth of the
@@ -41,14 +41,6 @@ class _LibraryWarnings(logging.Handler):
         _log(f"Warning: {self.format(record)}")
 
 
-async def _supervise(layout: Layout) -> None:
-    collecting = asyncio.create_task(collect_periodically())
-    try:
-        await Supervisor(layout, emit=_log).run()
-    finally:
-        collecting.cancel()
-
-
 def main() -> int:
     """Run the supervisor with the lock that it has inherited, and return the exit code."""
     parser = argparse.ArgumentParser(prog="python -m dwcp_operator.local")
@@ -59,7 +51,7 @@ def main() -> int:
     logging.root.addHandler(_LibraryWarnings())
     lock = SupervisorLock.inherit(options.lock_fd)
     try:
-        asyncio.run(_supervise(Layout(options.data)))
+        asyncio.run(Supervisor(Layout(options.data), emit=_log).run())
     except LocalError as error:
         _log(str(error))
         return 1

@@ -34,6 +34,7 @@ from dwcp_operator.resource.cluster import ClusterStatus
 from dwcp_runtime.files.atomic import replace_file
 from dwcp_runtime.files.directory_watch import DirectoryWatch
 from dwcp_runtime.net.http import open_session
+from dwcp_runtime.server.garbage_collection import releasing_memory
 from dwcp_runtime.server.waiting import wait_at_most
 
 LOG_BYTES_MAX: Final = 8 * 1024 * 1024
@@ -85,7 +86,7 @@ class Supervisor:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             loop.add_signal_handler(number, self.stop)
-        with self._watch:
+        with self._watch, releasing_memory():
             await self._supervise()
 
     async def _supervise(self) -> None:

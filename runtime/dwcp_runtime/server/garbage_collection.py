@@ -1,11 +1,15 @@
-"""Tunes Python's garbage collector for programs that serve thousands of requests a second."""
+"""Tunes garbage collection and memory allocation for servers, which are busy and run for years."""
 
 from __future__ import annotations
 
 import asyncio
 import gc
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Final
+
+from dwcp_runtime import system
 
 OBJECTS: Final = 50_000
 """A collection starts when the number of objects has grown by this much. The default is 700."""
@@ -24,7 +28,18 @@ def collect_rarely(objects: int = OBJECTS) -> None:
     gc.set_threshold(objects, 20, 20)
 
 
-async def collect_periodically() -> None:
+@contextmanager
+def releasing_memory() -> Iterator[None]:
+    """Give the buffers of closed connections back to the system. Needs a running event loop."""
+    system.map_large_buffers()
+    collecting = asyncio.create_task(_collect_periodically())
+    try:
+        yield
+    finally:
+        collecting.cancel()
+
+
+async def _collect_periodically() -> None:
     """Free the reference cycles of a quiet server, until cancelled.
 
     A closed connection can be a cycle of a few objects with large buffers. It would take years

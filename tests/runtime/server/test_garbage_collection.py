@@ -1,15 +1,33 @@
-"""A quiet server frees its reference cycles."""
+"""A quiet server frees its reference cycles and its buffers."""
 
 from __future__ import annotations
 
-import asyncio
 import gc
+import platform
+import subprocess
+import sys
 import weakref
 
 import pytest
 
 from dwcp_runtime.server import garbage_collection
 from support.wait import until
+
+SERVER = """
+import asyncio
+import psutil
+from dwcp_runtime.server.garbage_collection import releasing_memory
+
+async def serve():
+    with releasing_memory():
+        bytearray(2**23)  # when this is freed, glibc would raise its threshold
+        before = psutil.Process().memory_info().rss
+        buffers = [bytearray(2**18) for connection in range(100)]
+        del buffers[:-1]  # the last one would pin the heap
+        print((psutil.Process().memory_info().rss - before) // 2**20)
+
+asyncio.run(serve())
+"""
 
 
 class Cycle:
@@ -24,6 +42,11 @@ async def test_an_old_cycle_is_freed_without_new_objects(monkeypatch: pytest.Mon
     reference = weakref.ref(cycle)
     gc.collect()
     del cycle
-    collecting = asyncio.create_task(garbage_collection.collect_periodically())
-    await until(lambda: reference() is None, what="the cycle is freed")
-    collecting.cancel()
+    with garbage_collection.releasing_memory():
+        await until(lambda: reference() is None, what="the cycle is freed")
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc's allocator is tuned")
+def test_freed_buffers_return_to_the_system() -> None:
+    kept_mib = int(subprocess.check_output([sys.executable, "-c", SERVER]))
+    assert kept_mib < 5
