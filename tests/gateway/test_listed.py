@@ -85,7 +85,7 @@ async def test_all_that_a_real_etcd_serves_is_served_or_listed(
 def test_no_error_adds_to_a_text_of_etcd(peer: Callable[[str], Path]) -> None:
     """Go's `errors.Is` compares whole texts. etcd's are all in its program."""
     program = (peer("etcd") / "server").read_bytes()
-    folders = ("client/dwcp", "gateway", "replica")
+    folders = ("client/dwcp", "console", "gateway", "protocol", "replica")
     paths = (path for folder in folders for path in (PROJECT / folder).rglob("*.py"))
     sources = (path.read_text() for path in paths)
     trees = (ast.parse(source) for source in sources if "etcdserver: " in source)
