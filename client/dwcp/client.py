@@ -48,7 +48,7 @@ from dwcp_runtime.files.client_directory import (
     read_directory,
     verified_genesis,
 )
-from dwcp_runtime.identity import Ed25519Signer
+from dwcp_runtime.identity import Ed25519Signer, Ed25519Verifier
 
 if TYPE_CHECKING:  # imported on first use: most programs have no documents
     from dwcp.documents.doc import Doc
@@ -190,7 +190,8 @@ class Client(Calls):
             >>> async with dwcp.Client.from_directory(".dwcp") as client:
             ...     await client.put("colour", "blue")
         """
-        files = read_directory(Path(data_dir), key_file)
+        verifier = Ed25519Verifier()  # shared, so that years of records are verified only once
+        files = read_directory(Path(data_dir), key_file, verifier)
         drivers = _drivers(
             verified_genesis(files.genesis),
             files.key,
@@ -204,6 +205,7 @@ class Client(Calls):
             short_lived=short_lived,
             public_address=files.public_address,
             device=files.device,
+            verifier=verifier,
         )
         drivers.directory = Path(data_dir).absolute()
         return cls(drivers)
@@ -710,6 +712,7 @@ def _drivers(
     via: Collection[str] | None = None,
     public_address: str | None = None,
     device: DeviceName | None = None,
+    verifier: Ed25519Verifier | None = None,
 ) -> Drivers:
     create = partial(
         Driver,
@@ -724,4 +727,4 @@ def _drivers(
         public_address=public_address,
         device=device,
     )
-    return Drivers(create, key, records)
+    return Drivers(create, key, records, verifier or Ed25519Verifier())

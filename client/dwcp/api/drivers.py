@@ -24,7 +24,7 @@ from dwcp.connections.place import Place, here
 from dwcp.driver.driver import Driver
 from dwcp_protocol.messages.epoch_chain import CertifiedRecord
 from dwcp_runtime.files.client_directory import known_records, new_genesis_in, status_advice
-from dwcp_runtime.identity import Ed25519Signer
+from dwcp_runtime.identity import Ed25519Signer, Ed25519Verifier
 
 CLOSE_S_MAX: Final = 30.0
 EVERY: Final[WeakSet[Drivers]] = WeakSet()
@@ -39,13 +39,14 @@ class Drivers:
         create: Callable[..., Driver],
         key: Ed25519Signer,
         records: tuple[CertifiedRecord, ...],
+        verifier: Ed25519Verifier,
     ) -> None:
         self.is_closed = False
         self.directory: Path | None = None
         self._create = create
         # Create a driver now, so that a wrong private key is reported at once. The first event loop
         # that uses the client takes over this driver.
-        self._latest = create(key, records=records)
+        self._latest = create(key, records=records, verifier=verifier)
         self._by_place: dict[Place, Driver] = {(os.getpid(), None): self._latest}
         EVERY.add(self)
 
@@ -115,13 +116,15 @@ class Drivers:
                 self._by_place.pop((os.getpid(), loop), None)
 
     def _new_driver(self) -> Driver:
+        verifier = Ed25519Verifier()
+        records = self._records(verifier)
         # Reuse the private key from memory. A forked worker may run as another user, who cannot
         # read the key file.
-        driver = self._create(self._latest.key.signer, records=self._records())
+        driver = self._create(self._latest.key.signer, records=records, verifier=verifier)
         driver.history_guard = self._latest.history_guard
         return driver
 
-    def _records(self) -> tuple[CertifiedRecord, ...]:
+    def _records(self, verifier: Ed25519Verifier) -> tuple[CertifiedRecord, ...]:
         """Return the membership records from memory or from the directory, whichever are newer.
 
         The records in memory can be outdated. Suppose that a parent process is idle while all
@@ -131,7 +134,9 @@ class Drivers:
         if self.directory and new_genesis_in(self.directory, chain.genesis):
             return tuple(chain.certified)
         with suppress(OSError, msgspec.DecodeError):  # a worker may lack permission to read
-            stored = known_records(self.directory, chain.genesis) if self.directory else ()
+            stored = (
+                known_records(self.directory, chain.genesis, verifier) if self.directory else ()
+            )
             if stored and stored[-1].record.epoch > chain.current.epoch:
                 return stored
         return tuple(chain.certified)

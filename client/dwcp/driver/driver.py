@@ -133,6 +133,7 @@ class Driver:
         document_file: Path | None,
         via: Collection[str] | None,
         records: tuple[CertifiedRecord, ...],
+        verifier: Ed25519Verifier,
         short_lived: bool,
         public_address: str | None = None,
         device: DeviceName | None = None,
@@ -155,7 +156,6 @@ class Driver:
         """
         self.status_advice = "Check `dwcp status`"
         self._deadline_ms = deadline_ms
-        verifier = Ed25519Verifier()
         seed = secrets.token_bytes(SEED_BYTES)
         self._core = SessionCore(genesis, key, verifier, limits, seed)
         self._load(records)

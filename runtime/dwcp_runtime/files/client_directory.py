@@ -130,13 +130,18 @@ def no_cluster(directory: Path) -> str:
     return f"no cluster in {directory}: {advice}"
 
 
-def read_directory(directory: Path, key_file: str = CLIENT_KEY_FILE) -> ClientFiles:
-    """Read the directory, with the client's key in `key_file`. Raises BadCluster."""
+def read_directory(
+    directory: Path, key_file: str = CLIENT_KEY_FILE, verifier: Ed25519Verifier | None = None
+) -> ClientFiles:
+    """Read the directory, with the client's key in `key_file`. Raises BadCluster.
+
+    `verifier` checks the learned records, and remembers their signatures for the caller.
+    """
     try:
         genesis = decode_genesis((directory / GENESIS_FILE).read_bytes())
         key = Ed25519Signer.load(directory / key_file)
         authority = _authority(directory / AUTHORITY_FILE)
-        records = known_records(directory, genesis.record)
+        records = known_records(directory, genesis.record, verifier)
         address = _public_address(directory / ADDRESS_FILE)
         device = _device(directory / DEVICE_FILE)
     except (FileNotFoundError, NotADirectoryError):
@@ -246,14 +251,17 @@ def stored_records(directory: Path) -> tuple[CertifiedRecord, ...]:
 
 
 def learned_records(
-    directory: Path, genesis: EpochRecord, newest: EpochRecord
+    directory: Path,
+    genesis: EpochRecord,
+    newest: EpochRecord,
+    verifier: Ed25519Verifier | None = None,
 ) -> tuple[CertifiedRecord, ...]:
     """The records that a client has saved, as far as they are valid successors of `newest`."""
     try:
         saved = read_records((directory / LEARNED_FILE).read_bytes())
     except (OSError, msgspec.DecodeError):
         return ()
-    verifier = Ed25519Verifier()
+    verifier = verifier or Ed25519Verifier()
     valid = []
     for certified in saved:
         if successor_fault(genesis, newest, certified, verifier) is None:
@@ -262,14 +270,16 @@ def learned_records(
     return tuple(valid)
 
 
-def known_records(directory: Path, genesis: EpochRecord) -> tuple[CertifiedRecord, ...]:
+def known_records(
+    directory: Path, genesis: EpochRecord, verifier: Ed25519Verifier | None = None
+) -> tuple[CertifiedRecord, ...]:
     """The stored records and then the learned ones, for finding the members.
 
     Raises msgspec.DecodeError, OSError.
     """
     stored = stored_records(directory)
     newest = stored[-1].record if stored else genesis
-    return stored + learned_records(directory, genesis, newest)
+    return stored + learned_records(directory, genesis, newest, verifier)
 
 
 def _authority(path: Path) -> ssl.SSLContext | None:

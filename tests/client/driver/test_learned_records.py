@@ -118,3 +118,23 @@ def test_saving_new_members_checks_no_old_signature(
         learned_records.save_new_members(tmp_path, epochs.chain(epochs.certified), before)
     assert read_records((tmp_path / LEARNED_FILE).read_bytes()) == tuple(epochs.certified)
     assert not checked
+
+
+@pytest.mark.slow
+def test_a_start_checks_each_saved_signature_once(
+    cluster: Local, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    exported = export(cluster, "exported")
+    cluster.here("scale", "--replicas=3")
+    exported.here("put", "key", "value")
+    (learned, *_) = read_records((exported.root / LEARNED_FILE).read_bytes())
+    checked = []
+    check = Ed25519Verifier.check
+
+    def counting_check(public_key: bytes, message: bytes, signature: bytes) -> bool:
+        checked.append(signature)
+        return check(public_key, message, signature)
+
+    monkeypatch.setattr(Ed25519Verifier, "check", staticmethod(counting_check))
+    with SyncClient.from_directory(exported.root):
+        assert checked.count(learned.votes[0].sig) == 1
