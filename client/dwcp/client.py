@@ -45,7 +45,7 @@ from dwcp_runtime.files.client_directory import (
     ClientFiles,
     DeviceName,
     KeySource,
-    read_directory,
+    read_directory_for_client,
     verified_genesis,
 )
 from dwcp_runtime.identity import Ed25519Signer, Ed25519Verifier
@@ -164,7 +164,8 @@ class Client(Calls):
 
         If the client's key is rotated, the client reads the new key from the directory and
         continues. Calls wait until the new key is there. A write that was in flight during the
-        rotation raises `Indeterminate`.
+        rotation raises `Indeterminate`. In a local cluster's own directory, this method waits up
+        to 5 s for a rotation that has just begun.
 
         Args:
             data_dir: The directory that `dwcp up` created, or a mounted client Secret. It contains
@@ -191,7 +192,7 @@ class Client(Calls):
             ...     await client.put("colour", "blue")
         """
         verifier = Ed25519Verifier()  # shared, so that years of records are verified only once
-        files = read_directory(Path(data_dir), key_file, verifier)
+        files = read_directory_for_client(Path(data_dir), key_file, verifier)
         drivers = _drivers(
             verified_genesis(files.genesis),
             files.key,

@@ -27,7 +27,11 @@ from dwcp_gateway.health import Health, check_backend
 from dwcp_gateway.limits import GatewayLimits
 from dwcp_gateway.presence import Presence
 from dwcp_protocol.messages.codes import Code
-from dwcp_runtime.files.client_directory import CLIENT_KEY_FILE, ClientFiles, read_directory
+from dwcp_runtime.files.client_directory import (
+    CLIENT_KEY_FILE,
+    ClientFiles,
+    read_directory_for_client,
+)
 from dwcp_runtime.server.refusals import Refusals
 
 _log = logging.getLogger(__name__)
@@ -133,7 +137,7 @@ async def open_backends(
 
     Raises errors.BadCluster, BadUsersError, OSError.
     """
-    files = read_directory(source, own_key_file) if isinstance(source, Path) else source
+    files = read_directory_for_client(source, own_key_file) if isinstance(source, Path) else source
     client = await stack.enter_async_context(client_of(files))
     own = Backend(client, timeout_ms)
     if limits is not None:
@@ -149,7 +153,9 @@ async def open_backends(
         if key_file.stem in by_client:
             continue
         try:
-            other = client_of(read_directory(key_file.parents[1], f"{CLIENTS}/{key_file.name}"))
+            other = client_of(
+                read_directory_for_client(key_file.parents[1], f"{CLIENTS}/{key_file.name}")
+            )
         except errors.BadCluster as error:  # the client was revoked, so nobody can act as it
             _log.warning("%s cannot be used: %s", key_file, error)
             continue

@@ -44,7 +44,7 @@ from dwcp_protocol.crdt import Transaction
 from dwcp_protocol.crdt.document import LastEdit
 from dwcp_protocol.messages.documents.gossip import sign_read_token
 from dwcp_runtime.documents.errors import DocumentFileBusy
-from dwcp_runtime.files.client_directory import read_directory
+from dwcp_runtime.files.client_directory import read_directory_for_client
 
 EXIT_LOCAL: Final = 6
 EPILOG: Final = (
@@ -411,7 +411,7 @@ def token(name: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ...]) 
     """
     del timeout_s, via
     with exit_on(EXIT_NO_CLUSTER, errors.BadCluster):
-        files = read_directory(data_dir)
+        files = read_directory_for_client(data_dir)
     expires_ms = (int(time.time()) + TOKEN_S) * 1000
     read_token = sign_read_token(files.genesis.record.hash(), name, expires_ms, files.key)
     show(

@@ -33,7 +33,7 @@ from dwcp_protocol.keys import prefix_end
 from dwcp_protocol.messages.operations import KeyValue
 from dwcp_protocol.messages.reasons import Reason
 from dwcp_runtime.files.atomic import replacing
-from dwcp_runtime.files.client_directory import ClientFiles, read_directory
+from dwcp_runtime.files.client_directory import ClientFiles, read_directory_for_client
 
 EXIT_INDETERMINATE: Final = 5
 EXIT_HELP: Final = (
@@ -287,7 +287,7 @@ def with_client(
 
     try:
         if isinstance(source, Path):
-            return asyncio.run(session(read_directory(source)))
+            return asyncio.run(session(read_directory_for_client(source)))
         return source.run(session(source.client_files()))
     except errors.BadCluster as error:
         fail(EXIT_NO_CLUSTER, error)

@@ -199,7 +199,8 @@ def _why_gone(chain: RecordChain, key: bytes) -> str | None:
         site = "its site was evicted or has not joined, " if chain.current.has_sites else ""
         return (
             f"{site}it belongs to another cluster, or epochs.msgpack in its directory is outdated. "
-            "Use the files that were created with this client"
+            "If the key is new, try again. Otherwise, use the files that were created with this "
+            "client"
         )
     record, name = listed
     if eviction := _eviction(record, chain.current, key):

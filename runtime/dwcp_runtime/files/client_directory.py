@@ -17,6 +17,7 @@ from __future__ import annotations
 import os
 import shlex
 import ssl
+import time
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
@@ -49,6 +50,8 @@ LEARNED_FILE: Final = "learned.msgpack"
 ADDRESS_FILE: Final = "public-address"
 DEVICE_FILE: Final = "device.json"
 CLUSTER_FILES: Final = (GENESIS_FILE, EPOCHS_FILE, AUTHORITY_FILE, ADDRESS_FILE)
+NEW_KEY_WAIT_S: Final = 5.0
+_POLL_S: Final = 0.1
 REPLACED_MEMBERS_ADVICE: Final = "If all these members were replaced, export this client again"
 INSIDE_ONLY_ADVICE: Final = "This command cannot use the public address: run it beside the members"
 OUTDATED_FILES_ADVICE: Final = (
@@ -155,6 +158,24 @@ def read_directory(
         str(key_path), partial(Ed25519Signer.load, key_path), directory.absolute()
     )
     return ClientFiles(genesis, key, authority, records, key_source, address, device)
+
+
+def read_directory_for_client(
+    directory: Path, key_file: str = CLIENT_KEY_FILE, verifier: Ed25519Verifier | None = None
+) -> ClientFiles:
+    """Like `read_directory`, but wait briefly if the key is so new that no record lists it.
+
+    In a cluster's own directory, the supervisor stores a new key before it asks the members to
+    accept it. An export gets its key last, so it needs no wait.
+    """
+    until_s = time.monotonic() + NEW_KEY_WAIT_S
+    while True:
+        files = read_directory(directory, key_file, verifier)
+        records = [files.genesis.record, *(certified.record for certified in files.records)]
+        is_listed = any(record.has_client(files.key.public_key) for record in records)
+        if is_listed or is_export(directory) or time.monotonic() > until_s:
+            return files
+        time.sleep(_POLL_S)
 
 
 def _public_address(file: Path) -> str | None:

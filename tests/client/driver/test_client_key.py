@@ -8,6 +8,7 @@ import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
+from typing import Any
 
 import pytest
 from msgspec.structs import replace
@@ -16,7 +17,9 @@ from dwcp import Client, errors
 from dwcp.api import lease
 from dwcp.documents.doc import Doc
 from dwcp.driver.driver import driver_of
-from dwcp_protocol.messages.epoch_chain import CertifiedRecord, successor
+from dwcp_protocol.messages.epoch_chain import CertifiedRecord, records_file, successor
+from dwcp_runtime.files import client_directory
+from dwcp_runtime.files.atomic import replace_file
 from dwcp_runtime.identity import Ed25519Signer
 from support.client.inside import losing_replies, losing_requests, synchronizer_of
 from support.client.processes import MAIN
@@ -331,3 +334,28 @@ async def test_the_watch_command_continues(tmp_path: Path) -> None:
         rotation.deliver(await rotation.rotate())
         await rotation.other.put("k", "after")
         await process.stdout.readuntil(b"after\n")
+
+
+async def test_a_start_in_the_clusters_directory_waits_until_a_new_key_is_listed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reads = []
+    read_directory = client_directory.read_directory
+
+    def counted_read(*arguments: Any) -> client_directory.ClientFiles:
+        reads.append(read_directory(*arguments))
+        return reads[-1]
+
+    monkeypatch.setattr(client_directory, "read_directory", counted_read)
+    monkeypatch.setattr(client_directory, "NEW_KEY_WAIT_S", 60)
+    async with rotating_cluster(tmp_path) as rotation:
+        directory = rotation.directory
+        (directory / "cluster.json").touch()
+        key = Ed25519Signer.generate()
+        rotation.deliver(key)
+        starting = asyncio.create_task(asyncio.to_thread(Client.from_directory, directory))
+        await until(lambda: reads, what="the first read")
+        await rotation.order(key)
+        replace_file(directory / "epochs.msgpack", records_file(rotation.raw.records.shortest()))
+        async with await starting as client:
+            await client.put("key", "value")
