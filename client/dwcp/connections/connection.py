@@ -62,7 +62,8 @@ class Connection(Generic[MessageT]):
     `on_refusal` is called if the replica does not know this client's public key. It is also called
     if the replica's public key differs from `identity`. In both cases, either the client or the
     replica has probably missed a change of the cluster's configuration. `on_failure` is called
-    whenever a connection or an attempt to connect has failed.
+    whenever a connection or an attempt to connect has failed. While `awaits_key` is true, refused
+    attempts are repeated only rarely, because they slow down all callers from our address.
 
     The replica's TLS certificate must be signed by `authority`. If there is no authority, the
     certificate's SHA-256 must equal `certificate`.
@@ -81,6 +82,7 @@ class Connection(Generic[MessageT]):
         on_message: Callable[[int, MessageT], None],
         on_refusal: Callable[[], None] = lambda: None,
         on_failure: Callable[[], None] = lambda: None,
+        awaits_key: Callable[[], bool] = lambda: False,
         path: str = "/dwcp/v1/connect",
         decode: Callable[[bytes], MessageT] | None = None,
         until_ready: Callable[[], Awaitable[None]] | None = None,
@@ -106,6 +108,7 @@ class Connection(Generic[MessageT]):
         self._until_ready = until_ready
         self._on_refusal = on_refusal
         self._on_failure = on_failure
+        self._awaits_key = awaits_key
         self._decode: Callable[[bytes], MessageT] = decode or _decode_message
         self._socket: WebSocket | None = None
         self._is_key_unknown = False
@@ -205,7 +208,7 @@ class Connection(Generic[MessageT]):
             # Retry soon. An unknown key may be so new that this member has not seen it. A member
             # also says "revoked" if only our rights, or the key of a device's client, have changed.
             self._is_key_unknown = socket.close_reason == UNKNOWN_CLIENT
-            return False
+            return self._awaits_key()
         finally:
             self._socket = None
             self._assembler = Assembler(self._confirm)

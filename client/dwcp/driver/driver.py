@@ -765,6 +765,7 @@ class Driver:
             on_message=self._on_message,
             on_refusal=self._follower.check_now,
             on_failure=self._on_failure,
+            awaits_key=lambda: self.key.is_rotated,
         )
 
     def _learn(self, records: tuple[CertifiedRecord, ...]) -> None:

@@ -21,7 +21,12 @@ from dwcp_protocol.messages.epoch_chain import CertifiedRecord, records_file, su
 from dwcp_runtime.files import client_directory
 from dwcp_runtime.files.atomic import replace_file
 from dwcp_runtime.identity import Ed25519Signer
-from support.client.inside import losing_replies, losing_requests, synchronizer_of
+from support.client.inside import (
+    losing_replies,
+    losing_requests,
+    synchronizer_of,
+    would_wait_long_to_reconnect,
+)
 from support.client.processes import MAIN
 from support.client.rotation import NAME, Rotation, rotating_cluster
 from support.wait import until
@@ -359,3 +364,13 @@ async def test_a_start_in_the_clusters_directory_waits_until_a_new_key_is_listed
         replace_file(directory / "epochs.msgpack", records_file(rotation.raw.records.shortest()))
         async with await starting as client:
             await client.put("key", "value")
+
+
+async def test_a_client_that_awaits_its_key_does_not_retry_soon(tmp_path: Path) -> None:
+    async with (
+        rotating_cluster(tmp_path) as rotation,
+        Client.from_directory(rotation.directory) as client,
+    ):
+        await client.put("key", "value")
+        await rotation.rotate(client)
+        assert await would_wait_long_to_reconnect(client)

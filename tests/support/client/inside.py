@@ -108,3 +108,8 @@ def make_nearest(client: Client, nearest: int) -> None:
     core = driver_of(client)._core
     for member in core.checker.current:
         core.sources.connected(member, 0 if member == nearest else 100)
+
+
+async def would_wait_long_to_reconnect(client: Client) -> bool:
+    """Run one more connection until it fails, and tell whether the client would retry rarely."""
+    return await driver_of(client)._connection(0)._run_once()
