@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import json
 import os
 import secrets
 import shutil
@@ -221,6 +222,7 @@ def main() -> int:
     )
     text = report(year, findings, headline)
     print(text)
+    (folder / "points.json").write_text(json.dumps(year.growth.points))
     (folder / PLOT.name).write_text(growth.plot(year.growth.points, options.days))
     if options.write:
         REPORT.write_text(rewritten(REPORT.read_text(), "year", text))
