@@ -36,10 +36,10 @@ class RecordRequests:
         self._asked: set[int] = set()
 
     def pick(self, *, only_claimants: bool = False) -> set[int]:
-        """The members to ask now, by number."""
-        members = set(range(self._checker.n)) - self._asked
+        """The members to ask now, by number. Former members know no newer record."""
+        members = set(self._checker.members) - self._asked
         if only_claimants:
-            members &= self._checker.members & self._checker.claimants
+            members &= self._checker.claimants
         self._asked |= members
         return members
 

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from dwcp._session import epoch_follower
-from dwcp._session.epoch_follower import EpochFollower
+from dwcp._session.epoch_follower import EpochFollower, RecordRequests
 from dwcp.driver.client_key import ClientKey
 from dwcp_protocol.limits import Backoff
 from dwcp_protocol.messages.envelope import Reply
@@ -52,6 +52,14 @@ async def test_members_that_never_answer_delay_no_record() -> None:
     finally:
         running.cancel()
         await asyncio.wait([running])
+
+
+def test_former_members_are_not_asked() -> None:
+    world = Watching()
+    *staying, leaving = world.members.genesis.members
+    rekeyed = replace(leaving, identity=Ed25519Signer.generate().public_key)
+    assert world.checker.learn([world.next_record([*staying, rekeyed])]) is None
+    assert RecordRequests(world.checker).pick() == {0, 1, 2, 4}
 
 
 async def test_remaining_calls_are_cancelled_after_enough_answers() -> None:

@@ -47,7 +47,7 @@ async def conflict_report(
     headers = {"Authorization": token.header()}
     peers = [
         replace(peer, client=hooks.url_of(peer))
-        for peer in hooks.checker.peers
+        for peer in hooks.checker.records.current.members
         if via is None or peer.name in via
     ]
     async with http_session() as http:
