@@ -64,7 +64,7 @@ class Service:
         self.closing = threading.Event()
         self.env = {
             "PATH": f"{python_with('shop')}:{os.environ['PATH']}",
-            "PYTHONPATH": f"{ROOT / 'client'}:{SHOP}:{folder}",
+            "PYTHONPATH": f"{ROOT}/protocol:{ROOT}/runtime:{ROOT}/client:{SHOP}:{folder}",
             "SHOP_DWCP": str(folder / "secret"),
             "CELERY_CONFIG_MODULE": "celery_config",
             "HOME": str(folder),
