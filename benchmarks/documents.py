@@ -183,7 +183,7 @@ def compacted(session: Session) -> tuple[tuple[bytes, ...], bytes]:
     gc.disable()  # this process only prepares, and would spend half of its time collecting
     document = session.replay(partial(DwcpCopy, session.name)).document
     if session.has_one_author:  # the operations are in their total order already
-        return tuple(document.heads), encode_image(document.graph, document.state)
+        return tuple(document.heads), encode_image(document.graph, document.state, {})
     return tuple(document.heads), document.image_input(document.heads).image()
 
 
