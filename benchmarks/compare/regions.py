@@ -112,8 +112,8 @@ class DwcpSites(Deployment):
     def __init__(self, root: Path, stack: ExitStack) -> None:
         super().__init__(root, stack)
         names = [region.lower() for region in REGIONS]
-        # The second site in the alphabet leads after the version is raised. This saves restarts.
-        names[REGIONS.index(self.wanted_leader)] = f"{min(names)}2"
+        # The first site in the alphabet leads a new cluster. This saves restarts.
+        names[REGIONS.index(self.wanted_leader)] = f"a{self.wanted_leader.lower()}"
         self._regions = dict(zip(names, REGIONS, strict=True))
         self._sites = stack.enter_context(sites_on(self.network, self._directory, names))
         prefixes = [{"prefix": PREFIX, "quota": "64Mi", "write": names}]
