@@ -13,6 +13,7 @@ import sys
 import urllib.request
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -218,11 +219,11 @@ def upgrade_under_load(parts: Sequence[Local], previous: str, updates: dict[int,
     old.ok("admin client add", "app", "--read=", "--write=steady/", "--write=documents/")
     exported = old.root.with_name("app")
     old.ok("admin client export", "app", str(exported))
-    members = old.names()
     long_trial = with_long_trial(old.root.with_name("long-trial"))
     assert python_paths(old) == {previous}
     # Sites of 0.3.0 start with version 1. The exported client has not heard of the raise.
     wait_for_version(parts, previous_release().cluster_version)
+    members = old.names()
 
     with writing(exported, "old", previous) as before, writing(old.root, "new", newest) as after:
         installed = previous
@@ -362,7 +363,13 @@ def test_a_rolling_upgrade_of_sites_loses_nothing(
     with local_sites(tmp_path) as sites:
         for name in NAMES:
             add_site(sites, name, previous).gateway = str(free_port())
-        agree(sites.all, with_documents(policy_of(sites.all)))
+        policy = with_documents(policy_of(sites.all))
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(lambda site: site.apply(policy=policy), sites.all))
+        # We read the status with today's code, which refuses the version that these sites begin at.
+        wait_for_version(sites.all, previous_release().cluster_version)
+        for site in sites.all:
+            site.wait_for_policy(1)
         for line in upgrade_under_load(sites.all, previous, {CLUSTER_VERSION: WORKING_TREE}):
             tell(f"sites, {line}")
         agree(sites.all, with_documents(policy_of(sites.all, 2)))
