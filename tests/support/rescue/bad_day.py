@@ -137,7 +137,9 @@ class BadDay:
             files = list(self._layout.volume(name).glob(pattern))
             if candidates := sorted(values_in(files) & intact):
                 value = self._random.choice(candidates)
-                intact.remove(value)
+                # The values of one revision share a record of the log.
+                revision = self._owed[value].mod_revision
+                intact = {other for other in intact if self._owed[other].mod_revision != revision}
                 print("flipped:", name, pattern, value)
                 for file in files:
                     flipped = bytes([value[0] ^ 1]) + value[1:]
