@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import base64
 import json
+import os
 import shutil
 import time
 from collections import Counter, defaultdict
+from contextlib import suppress
 from math import inf
 from pathlib import Path
 from random import Random
@@ -15,7 +17,7 @@ from typing import Final, NamedTuple
 
 import dwcp
 from dwcp_operator.local.processes import is_alive
-from support.cli.local import Local
+from support.cli.local import Local, left_running
 from support.rescue.bit_flips import BitFlips
 from year.cluster import Cluster
 from year.programs import Fleet, reports_of
@@ -24,6 +26,7 @@ KEEP: Final = 7
 IMPORTED_KEYS: Final = 1000
 """The audit trail has a 128th of its usual room, so this stands for 128,000 keys."""
 EXPORTED_CLIENTS: Final = ("shop", "devices")
+NICENESS: Final = "10"
 
 
 class Backup(NamedTuple):
@@ -38,6 +41,25 @@ async def keys_of(client: dwcp.Client, revision: int = 0) -> dict[bytes, tuple[b
     """Each key's value and last revision. Keys with a lease are left out, because they expire."""
     scan = client.scan(prefix="", revision=revision)
     return {found.key: (found.value, found.mod_revision) async for found in scan if not found.lease}
+
+
+def lower_priority(root: Path) -> None:
+    """Lower the priority of the processes that the cluster in `root` has started.
+
+    `nice` is not enough. Linux first divides the processors among sessions ("autogroups"), and
+    each member has a session of its own.
+    """
+    for pid in left_running(root):
+        with suppress(OSError):  # the process has ended, or the kernel has no autogroups
+            group = Path(f"/proc/{pid}/autogroup")
+            if os.getsid(pid) == pid and group.read_text().split()[-1] != NICENESS:
+                group.write_text(NICENESS)
+
+
+async def keep_priority_low(root: Path) -> None:
+    while True:
+        await asyncio.to_thread(lower_priority, root)
+        await asyncio.sleep(0.1)
 
 
 class Chores:
@@ -208,6 +230,7 @@ class Chores:
         assert backup is not None
         restored = Local(self._cluster.folder / "restored")
         options = ("--to", restored.root, "--gateway=off")
+        lowering = asyncio.create_task(keep_priority_low(restored.root))
         try:
             await self._cluster.dwcp("backup restore", backup.file, *options)
             async with dwcp.Client.from_directory(restored.root) as client:
@@ -218,5 +241,6 @@ class Chores:
                     is_right = backup.reports[name] <= reports <= self._fleet.reports[name] + 1
                     self._findings.expect(is_right, f"the restored reports of {name} differ")
         finally:
+            lowering.cancel()
             await self._cluster.dwcp("down", data=restored.root)
         shutil.rmtree(restored.root)
