@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import heapq
 import json
 import statistics
 from collections import defaultdict
@@ -37,7 +38,12 @@ class Rule(NamedTuple):
     limit: float = 0
 
 
-MEMORY: Final = Rule("MiB", 1)
+def second_highest(values: Iterable[float]) -> float:
+    """One day's point may catch a login, which takes 16 MiB for a moment."""
+    return min(heapq.nlargest(2, values))
+
+
+MEMORY: Final = Rule("MiB", 1, summary=second_highest)
 SIZE: Final = Rule("KiB", 16, 0.05)
 COUNT: Final = Rule("", 8)
 TIME: Final = Rule("s", 0.1, 0.25, statistics.median)
