@@ -57,6 +57,7 @@ RULES: Final = {
     "series of metrics": COUNT._replace(noise=32),
     "the store": SIZE._replace(summary=statistics.median),  # an import doubles it for a day
     "all documents": SIZE._replace(share=0.15),  # their edits pile up until each compaction
+    # After a member was away, images keep old sessions for five minutes, which is a month here.
     "the documents' images": SIZE._replace(noise=3, summary=min),
     "a member's state": SIZE._replace(reason=SHARES, limit=QUOTA_BYTES / KIB),
     "a member's log": SIZE._replace(reason=SHARES, limit=26 * KIB),
@@ -161,8 +162,10 @@ def judge(points: dict[str, Points], days: int) -> tuple[list[str], list[str]]:
     problems = []
     for name, rule in RULES.items():
         figures = quarters(points[name], rule, days)
-        *_, third, fourth = figures
-        if fourth <= third * (1 + rule.share) + rule.noise:
+        _, second, third, fourth = figures
+        # One day's dip can lower a minimum. The return to the usual level is no growth.
+        before = max(second, third) if rule.summary is min else third
+        if fourth <= before * (1 + rule.share) + rule.noise:
             verdict = "level"
         elif rule.reason and rule.reason in page and fourth <= rule.limit:
             verdict = "grows as documented"
