@@ -27,6 +27,7 @@ Points = list[tuple[int, float]]
 class Rule(NamedTuple):
     """A measure is level if its last quarter exceeds its third by at most `noise` and `share`.
 
+    A minimum is compared with the second quarter instead, if that is higher.
     It may grow up to `limit` if growth.md explains that. `reason` quotes the page.
     """
 
@@ -163,7 +164,7 @@ def judge(points: dict[str, Points], days: int) -> tuple[list[str], list[str]]:
     for name, rule in RULES.items():
         figures = quarters(points[name], rule, days)
         _, second, third, fourth = figures
-        # One day's dip can lower a minimum. The return to the usual level is no growth.
+        # A short dip can lower a minimum. The return to the usual level is no growth.
         before = max(second, third) if rule.summary is min else third
         if fourth <= before * (1 + rule.share) + rule.noise:
             verdict = "level"
