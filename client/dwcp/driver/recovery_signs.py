@@ -29,6 +29,8 @@ from dwcp_protocol.messages.records import EpochRecord
 from dwcp_runtime.files.client_directory import OUTDATED_FILES_ADVICE, known_records, new_genesis_in
 
 READ_EVERY_S: Final = 2.0
+WARN_AFTER_S: Final = 10.0
+"""A client that has missed a rotation of keys also meets only strangers, until it has caught up."""
 
 _log = logging.getLogger("dwcp")
 
@@ -40,6 +42,7 @@ class RecoverySigns:
         self._genesis = genesis
         self._directory = directory
         self._has_warned = False
+        self._warning_due_s: float | None = None
         self._read_due_s = 0.0
 
     def records_if_cut_off(
@@ -57,16 +60,23 @@ class RecoverySigns:
 
     def check(self, connections: Sequence[Connection[Any]]) -> errors.BadCluster | None:
         """Return the reason to stop the client, if there is one."""
-        # Also log the advice, because a watch has no deadline at which it could fail.
-        if not self._has_warned and meets_only_strangers(connections):
-            self._has_warned = True
-            _log.warning("%s", OUTDATED_FILES_ADVICE)
+        self._warn_if_strangers_stay(connections)
         if self._directory is None or new_genesis_in(self._directory, self._genesis) is None:
             return None
         return errors.BadCluster(
             f"{self._directory} has a new genesis: the cluster was recovered or replaced, and "
             "recent writes may be lost. Restart this program, or create a new client"
         )
+
+    def _warn_if_strangers_stay(self, connections: Sequence[Connection[Any]]) -> None:
+        """Log the advice, because a watch has no deadline at which it could fail."""
+        if not meets_only_strangers(connections):
+            self._warning_due_s = None
+        elif self._warning_due_s is None:
+            self._warning_due_s = time.monotonic() + WARN_AFTER_S
+        elif time.monotonic() >= self._warning_due_s and not self._has_warned:
+            self._has_warned = True
+            _log.warning("%s", OUTDATED_FILES_ADVICE)
 
 
 def is_cut_off(connections: Sequence[Connection[Any]]) -> bool:

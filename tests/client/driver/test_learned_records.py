@@ -85,6 +85,20 @@ def test_clients_after_all_members_were_replaced(
     assert_continues_after_export(cluster, offline)
 
 
+@pytest.mark.slow
+def test_a_client_catches_up_with_rotated_keys_without_a_warning(
+    cluster: Local, caplog: pytest.LogCaptureFixture
+) -> None:
+    cluster.here("scale", "--replicas=3")
+    exported = export(cluster, "exported")
+    for name in cluster.names():
+        cluster.here("admin rotate-key", name)
+    cluster.settle()
+    with SyncClient.from_directory(exported.root) as client:
+        client.put("key", "value")
+    assert ADVICE not in caplog.text
+
+
 def assert_proves_nothing(directory: Path) -> None:
     """Learned records are not trusted, and a client ignores them if they are invalid."""
     files = read_directory(directory)

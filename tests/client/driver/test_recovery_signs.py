@@ -46,7 +46,7 @@ async def test_programs_say_what_to_do_and_a_gateway_follows_its_directory(
         new = await stack.enter_async_context(successor_of(old, backup, tmp_path / "new"))
         await new.begin()
         await until(lambda: ADVICE in driver_of(client).advice, what="the running client's advice")
-        assert ADVICE in caplog.text
+        await until(lambda: ADVICE in caplog.text, what="the warning")
         with pytest.raises(errors.TimedOut, match=ADVICE):
             await client.put("key", "value", timeout_ms=10)
         with pytest.raises(errors.TimedOut, match=ADVICE):
