@@ -17,11 +17,13 @@ import msgspec
 from dwcp import errors
 from dwcp.api.devices import check_name
 from dwcp.client import Client
+from dwcp.driver.driver import driver_of
+from dwcp.driver.learned_records import save_new_members
 from dwcp_cli.common.exit_codes import EXIT_REFUSED, fail
 from dwcp_cli.common.output import show, table, time_text, warn
 from dwcp_cli.data.keys import EXIT_HELP, options, until_the_reader_leaves, with_client
 from dwcp_protocol.messages.documents.devices import Device
-from dwcp_protocol.messages.records import EpochRecord
+from dwcp_protocol.messages.epoch_chain import RecordChain
 from dwcp_runtime.files.atomic import PUBLIC, replace_file
 from dwcp_runtime.files.client_directory import (
     ADDRESS_FILE,
@@ -76,16 +78,17 @@ def enroll(words: tuple[str, ...], *, root: Path, source: Path, timeout_s: float
     if len({asked.name for asked in wanted}) < len(wanted):
         raise click.UsageError("a device is named twice, with different keys: name it once")
 
-    async def run(client: Client) -> tuple[list[Device], EpochRecord, bytes]:
+    async def run(client: Client) -> tuple[list[Device], RecordChain, bytes]:
         await client.enroll_devices({})  # check the client's rights before we write any key
         before = {known.name: known for known in await client.list_devices()}
         for asked in wanted:
             _check(asked, root / asked.name, before.get(asked.name))
         keys = {asked.name: asked.key or _key_in(root / asked.name) for asked in wanted}
         new = await client.enroll_devices(keys)
-        return new, client.record, client.public_key
+        return new, driver_of(client).chain, client.public_key
 
-    new, record, own_key = with_client(source, timeout_s, run)
+    new, chain, own_key = with_client(source, timeout_s, run)
+    record = chain.current
     client_name = next(client.name for client in record.clients if client.key == own_key)
     files = _files_for_devices(source)
     if ADDRESS_FILE not in files and not record.has_sites:
@@ -97,6 +100,8 @@ def enroll(words: tuple[str, ...], *, root: Path, source: Path, timeout_s: float
         directory = root / asked.name
         directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         write_cluster_files(directory, files)
+        # The members in an old export's files may all have left.
+        save_new_members(directory, chain, chain.genesis.members)
         name = DeviceName(asked.name, client_name)
         replace_file(directory / DEVICE_FILE, msgspec.json.encode(name), mode=PUBLIC)
     known_count = len(wanted) - len(new)

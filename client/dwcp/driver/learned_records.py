@@ -40,7 +40,10 @@ _log = logging.getLogger("dwcp.learned_records")
 
 
 def save_new_members(directory: Path | None, chain: RecordChain, before: Sequence[Member]) -> None:
-    """Save `chain` if its members differ from `before`, or warn. Needs a running event loop."""
+    """Save `chain` if its members differ from `before`, or warn.
+
+    For a mounted Secret, this needs a running event loop.
+    """
     if directory is None or chain.current.members == before or not is_export(directory):
         return
     try:

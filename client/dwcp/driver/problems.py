@@ -44,13 +44,13 @@ def describe_device_problem(
 ) -> str:
     """Say why a device cannot reach the cluster, or return "" if it can."""
     if sum(connection.is_refused for connection in connections) > faulty_max:
-        return (
-            f"the device {name} was revoked, or is not enrolled with this key: "
-            "see `dwcp device list`"
-        )
+        return f"the device {name} was revoked, or is not enrolled with this key"
     if not is_cut_off(connections):
         return ""
     problem = f"no member is connected: {connections[0].url}: {connections[0].problem}"
     if has_address:
         return problem
-    return f"{problem}. The device's directory has no file {ADDRESS_FILE}"
+    return (
+        f"{problem}. The device's directory has no file {ADDRESS_FILE}. "
+        "If all its members were replaced, enroll it again to get new files"
+    )

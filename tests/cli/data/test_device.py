@@ -196,6 +196,27 @@ def test_devices_and_revocations_survive_a_recovery(fleet: Fleet) -> None:
 
 
 @pytest.mark.slow
+def test_an_old_export_tells_devices_of_new_members(tmp_path: Path) -> None:
+    with local_cluster(tmp_path / "cluster") as cluster:
+        cluster.start(manifest_with(tmp_path, clients=CLIENTS, trust="Crash", replicas=1))
+        enroller = Local(tmp_path / "enroller")
+        fleet = Fleet(cluster, Local(tmp_path / "admin"), enroller, tmp_path / "devices", "")
+        fleet.export()
+        fleet.enroll("sleeper")
+        (founder,) = cluster.names()
+        cluster.here("scale", "--replicas=3")
+        enroller.here("device list")  # it learns of the new members
+        cluster.here("admin replace", founder)
+        cluster.settle()
+
+        sleeper = Local(fleet.root / "sleeper")
+        assert "enroll it again" in sleeper.refused("doc get", "wanted", "--timeout=2")
+        fleet.enroll("sleeper", "pump")
+        assert fleet.report("sleeper") == "safe\n"
+        assert fleet.report("pump") == "safe\n"
+
+
+@pytest.mark.slow
 def test_a_site_serves_a_fleet(tmp_path: Path) -> None:
     prefixes = [{"prefix": "documents/", "quota": "8Mi", "write": ["paris"]}]
     with local_sites(tmp_path) as sites:
