@@ -22,7 +22,7 @@ from dwcp_replica.durable.files import disk_errors, raise_if_exhausted
 from dwcp_replica.durable.log_check import STEP_BYTES
 from dwcp_runtime import system
 from dwcp_runtime.documents.errors import DocumentFileError, DocumentFileFull
-from dwcp_runtime.documents.file import DocumentFile, head_row
+from dwcp_runtime.documents.file import SQLITE_ERRORS, DocumentFile, head_row
 from dwcp_runtime.files.atomic import sync_directory
 
 STEP_S: Final = 0.005
@@ -102,11 +102,11 @@ class MemberDocumentFile(DocumentFile):
                 while after is not None:
                     after = self._check_rows(query, is_valid, after)
                     yield
-        except (sqlite3.Error, OSError, TypeError, UnicodeDecodeError) as error:
+        except (*SQLITE_ERRORS, OSError, TypeError) as error:
             raise_if_exhausted(error)
             if getattr(error, "sqlite_errorname", "") in _NO_VERDICT:
                 raise
-            # A flipped bit can also change the type of a value, or a name in SQLite's message.
+            # A flipped bit can also change the type of a value.
             raise DocumentFileError(f"{self.path.name}: {error}") from error
 
     def _read_from_disk(self) -> Iterator[None]:

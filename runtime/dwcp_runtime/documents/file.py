@@ -36,6 +36,8 @@ from dwcp_protocol.messages.documents.operations import decode_operation
 from dwcp_runtime import system
 from dwcp_runtime.documents.errors import DocumentFileBusy, DocumentFileError, DocumentFileFull
 
+SQLITE_ERRORS: Final = (sqlite3.Error, UnicodeDecodeError)
+"""SQLite's message may quote a damaged schema. Python then fails to decode that message."""
 _WAL_BYTES: Final = 1_048_576
 _SHRINK_BYTES_MIN: Final = 131_072
 """Shrinking takes several disk syncs. Smaller changes wait for SQLite's own next checkpoint."""
@@ -135,7 +137,7 @@ class DocumentFile:
 
     def _scan_operations(self) -> list[Dump]:
         found: dict[str, list[Operation]] = {}
-        with suppress(sqlite3.Error):
+        with suppress(*SQLITE_ERRORS):
             for name, data, crc in self._db.execute("SELECT name, operation, crc FROM operations"):
                 if isinstance(name, str) and isinstance(data, bytes) and zlib.crc32(data) == crc:
                     found.setdefault(name, []).append(decode_operation(data))
@@ -313,7 +315,7 @@ def as_file_errors(path: Path) -> Iterator[None]:
     """Turn the errors of SQLite and of the file system into DocumentFileError."""
     try:
         yield
-    except (sqlite3.Error, msgspec.DecodeError, OSError) as error:
+    except (*SQLITE_ERRORS, msgspec.DecodeError, OSError) as error:
         # Callers retry after DocumentFileFull. `_NO_SPACE` includes SQLite's generic write error,
         # because a disk quota or a file size limit causes that error. A failed fsync is not in
         # `_NO_SPACE`, because retrying an fsync is unsafe.

@@ -341,7 +341,8 @@ class ClientFile(DocumentFile):
 def _is_damage(error: DocumentFileError) -> bool:
     cause = error.__cause__
     name = str(getattr(cause, "sqlite_errorname", ""))
-    return isinstance(cause, sqlite3.DatabaseError) and not name.startswith(_NOT_DAMAGE)
+    is_from_sqlite = isinstance(cause, sqlite3.DatabaseError | UnicodeDecodeError)
+    return is_from_sqlite and not name.startswith(_NOT_DAMAGE)
 
 
 def _move_database(source: Path, target: Path) -> None:

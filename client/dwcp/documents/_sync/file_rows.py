@@ -12,7 +12,7 @@ import msgspec
 
 from dwcp_protocol.crdt import Operation, document_of
 from dwcp_protocol.messages.documents.operations import decode_operation
-from dwcp_runtime.documents.file import head_row
+from dwcp_runtime.documents.file import SQLITE_ERRORS, head_row
 
 _TABLES: Final = frozenset(
     {"documents", "operations", "ages", "waiting", "clusters", "cluster_facts", "never_sent"}
@@ -50,7 +50,7 @@ def read_rows(db: sqlite3.Connection) -> FileRows:
     def select(query: str) -> Iterator[Any]:
         try:
             yield from db.execute(query)
-        except (sqlite3.Error, UnicodeDecodeError):
+        except SQLITE_ERRORS:
             rows.is_damaged = True
 
     rows.waiting = {hashed for (hashed,) in select("SELECT hash FROM waiting")}
@@ -67,6 +67,9 @@ def read_rows(db: sqlite3.Connection) -> FileRows:
         _add_head(rows, *head)
     for row in select("SELECT name, operation, crc FROM operations ORDER BY number"):
         _add_operation(rows, *row)
+    # `DocumentFile.enter` reads these rows. They must not fail there, where nothing is repaired.
+    list(select("SELECT name, genesis FROM clusters"))
+    list(select("SELECT genesis FROM clusters WHERE name = ''"))
     rows.is_damaged |= rows.lost_count() > 0
     return rows
 
