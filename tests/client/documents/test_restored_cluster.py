@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import sqlite3
+from contextlib import closing
 from pathlib import Path
 
 import msgspec
 import pytest
 
 from dwcp import Client
+from dwcp.client import DOCUMENTS_FILE
 from dwcp_maintenance.backups.sources import Sources
 from dwcp_protocol.crdt import Document
 from dwcp_protocol.trusted_history import TrustedHistory
@@ -16,7 +19,24 @@ from dwcp_runtime.files.client_directory import GENESIS_FILE
 from support.backups.history import rows
 from support.client.documents import Cluster, cluster, typed
 from support.replica.backups import from_backup
+from support.replica.harness import Tasks
 from support.wait import until
+
+
+async def back_up(old: Cluster, folder: Path) -> str:
+    (folder / GENESIS_FILE).write_bytes(msgspec.msgpack.encode(old.tasks.genesis))
+    old.tasks.operator.admin.save(folder / "admin.key")
+    (row,) = await asyncio.to_thread(rows, "create", "--data", folder, "--to", folder)
+    return row["file"]
+
+
+def successor_of(old: Cluster, backup: str, folder: Path) -> Tasks:
+    sources = Sources(TrustedHistory(None), print)
+    origin = sources.assemble([backup], folder / "backup").origin
+    new = from_backup(folder / "new", folder / "backup", origin)
+    new.client = old.keys[0]
+    new.operator.clients = old.keys
+    return new
 
 
 @pytest.mark.slow
@@ -24,21 +44,18 @@ async def test_unconfirmed_edits_are_repeated_and_confirmed_ones_stay_undone(
     tmp_path: Path,
 ) -> None:
     folder = tmp_path / "documents"
-    async with cluster(tmp_path / "old", "raft") as old:
-        (tmp_path / GENESIS_FILE).write_bytes(msgspec.msgpack.encode(old.tasks.genesis))
-        old.tasks.operator.admin.save(tmp_path / "admin.key")
-        async with old.client(0, folder) as ann:
-            notes = ann.doc("notes")
-            typed(notes, "kept")
-            with notes.edit() as edit:
-                edit.set("removed", "in the backup")
-            await notes.safe()
-            (row,) = await asyncio.to_thread(rows, "create", "--data", tmp_path, "--to", tmp_path)
-            with notes.edit() as edit:
-                edit.set("mistake", 1)
-                edit.set("removed", "after the backup")
-            typed(ann.doc("newer"), "undone")
-            await asyncio.gather(notes.safe(), ann.doc("newer").safe())
+    async with cluster(tmp_path / "old", "raft") as old, old.client(0, folder) as ann:
+        notes = ann.doc("notes")
+        typed(notes, "kept")
+        with notes.edit() as edit:
+            edit.set("removed", "in the backup")
+        await notes.safe()
+        backup = await back_up(old, tmp_path)
+        with notes.edit() as edit:
+            edit.set("mistake", 1)
+            edit.set("removed", "after the backup")
+        typed(ann.doc("newer"), "undone")
+        await asyncio.gather(notes.safe(), ann.doc("newer").safe())
     async with old.client(0, folder) as ann:
         with ann.doc("newer").edit() as edit:
             edit.increment("offline")
@@ -47,12 +64,7 @@ async def test_unconfirmed_edits_are_repeated_and_confirmed_ones_stay_undone(
             edit.remove("removed")
         typed(ann.doc("draft"), "new")
 
-    sources = Sources(TrustedHistory(None), print)
-    origin = sources.assemble([row["file"]], tmp_path / "backup").origin
-    new = from_backup(tmp_path / "new", tmp_path / "backup", origin)
-    new.client = old.keys[0]
-    new.operator.clients = old.keys
-    async with new:
+    async with successor_of(old, backup, tmp_path) as new:
         await new.bootstrap()
         for key, path in zip(old.keys, (folder, None), strict=True):
             async with Client.connect(new.genesis, key, documents_dir=path) as client:
@@ -78,3 +90,33 @@ async def test_unconfirmed_edits_are_repeated_and_confirmed_ones_stay_undone(
             copy = Document.restore(stored.dump(), stored.rules)
             copy.collect([copy.graph.hashes[copy.graph.floor]])
             assert copy.view() == {"body": "kept offline", "count": 1}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("damage_found", ["while in use", "at the start"])
+async def test_a_repaired_file_still_knows_that_its_edits_are_from_the_old_cluster(
+    tmp_path: Path, damage_found: str
+) -> None:
+    folder = tmp_path / "documents"
+    async with cluster(tmp_path / "old", "raft") as old, old.client(0, folder) as ann:
+        typed(ann.doc("notes"), "kept")
+        await ann.doc("notes").safe()
+        backup = await back_up(old, tmp_path)
+    async with old.client(0, folder) as ann:
+        notes = ann.doc("notes")
+        if damage_found == "while in use":
+            with closing(sqlite3.connect(folder / DOCUMENTS_FILE)) as db:
+                db.execute("DROP TABLE never_sent")
+        typed(notes, " offline")
+    if damage_found == "at the start":
+        file = folder / DOCUMENTS_FILE
+        file.write_bytes(file.read_bytes().replace(b"genesis BLOB", b"fenesis BLOB"))
+
+    async with successor_of(old, backup, tmp_path) as new:
+        await new.bootstrap()
+        async with Client.connect(new.genesis, old.keys[0], documents_dir=folder) as ann:
+            await ann.doc("notes").safe()
+        async with Client.connect(new.genesis, old.keys[1]) as bob:
+            await bob.doc("notes").synced()
+            assert bob.doc("notes").view() == {"body": "kept offline"}
+    assert (folder / f"{DOCUMENTS_FILE}.old").exists()

@@ -168,6 +168,8 @@ class ClientFile(DocumentFile):
             self.rewrite(Dump(name, image, tuple(rows.operations.get(name, ())), (), incarnation))
         for name, value in rows.facts.items():
             self._queue(partial(_write_fact, name, value))
+        # Otherwise edits from before a restore would never be signed again.
+        self._queue(partial(_write_clusters, rows.clusters))
         self.note_waiting(rows.waiting)
         self._write(is_synced=True)
 
@@ -356,6 +358,10 @@ def _write_fact(name: str, value: bytes, db: sqlite3.Connection) -> None:
     db.execute("DELETE FROM cluster_facts WHERE name = ?", (name,))
     if value:
         db.execute("INSERT INTO cluster_facts VALUES (?, ?, ?)", (name, value, zlib.crc32(value)))
+
+
+def _write_clusters(clusters: dict[str, bytes], db: sqlite3.Connection) -> None:
+    db.executemany("INSERT OR REPLACE INTO clusters VALUES (?, ?)", clusters.items())
 
 
 def _insert_own(

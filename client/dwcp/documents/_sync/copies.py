@@ -390,8 +390,10 @@ class Copies:
             self._file.note_waiting(waiting & tracked.never_sent, is_never_sent=True)
 
     def _save_everything(self) -> None:
+        assert self._file is not None, "only the file asks for this"
         for name in list(self.store.names()):
             self._rewrite(name)
+        self._file.enter(self.store.rules.genesis, ())
 
 
 def _with_new_session(rules: Rules) -> Rules:

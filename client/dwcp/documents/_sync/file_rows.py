@@ -27,6 +27,7 @@ class FileRows:
     - `heads` has each document's (image, incarnation). A damaged image is None.
     - `waiting` has the hashes of the edits that are not safe, and `never_sent` some of these.
     - `has_all_waiting` is False if a part of `waiting` could not be read.
+    - `clusters` has the hashes of genesis records that `DocumentFile.enter` has saved.
     """
 
     heads: dict[str, tuple[bytes | None, int]] = field(default_factory=dict)
@@ -34,6 +35,7 @@ class FileRows:
     waiting: set[bytes] = field(default_factory=set)
     never_sent: set[bytes] = field(default_factory=set)
     facts: dict[str, bytes] = field(default_factory=dict)
+    clusters: dict[str, bytes] = field(default_factory=dict)
     is_damaged: bool = False
     has_all_waiting: bool = True
 
@@ -67,7 +69,11 @@ def read_rows(db: sqlite3.Connection) -> FileRows:
         _add_head(rows, *head)
     for row in select("SELECT name, operation, crc FROM operations ORDER BY number"):
         _add_operation(rows, *row)
-    # `DocumentFile.enter` reads these rows. They must not fail there, where nothing is repaired.
+    for row in select("SELECT * FROM clusters"):  # this works even if a column's name is damaged
+        match row:
+            case (str(name), bytes(genesis)):
+                rows.clusters[name] = genesis
+    # `DocumentFile.enter` runs these queries. They must not fail there, where nothing is repaired.
     list(select("SELECT name, genesis FROM clusters"))
     list(select("SELECT genesis FROM clusters WHERE name = ''"))
     rows.is_damaged |= rows.lost_count() > 0
