@@ -1,8 +1,8 @@
 """Lets an exported client find its cluster again after all members were replaced.
 
 A running client learns of new members from the old ones. After a restart, it knows only its files,
-and the old members may be gone. So it saves the epoch records that it has learned. If it cannot, it
-warns while some of the old members still answer.
+and the old members may be gone. So it saves the epoch records that it has learned. If it cannot,
+and has no public address, it warns while some of the old members still answer.
 
 These records have a file of their own. `epochs.msgpack` comes from the cluster's owner, and decides
 whether a receipt or a backup is proven. Learned records come from the network, and could be forged
@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import secrets
 from collections.abc import Sequence
 from contextlib import suppress
@@ -26,6 +27,7 @@ from dwcp_protocol.messages.epoch_chain import RecordChain, records_file
 from dwcp_protocol.messages.records import EpochRecord, Member
 from dwcp_runtime import system
 from dwcp_runtime.files.client_directory import (
+    ADDRESS_FILE,
     LEARNED_FILE,
     is_export,
     known_records,
@@ -96,6 +98,8 @@ def _replace(path: Path, data: bytes) -> None:
 def _warn_if_outdated(
     directory: Path, genesis: EpochRecord, current: EpochRecord, problem: str
 ) -> None:
+    if os.access(directory / ADDRESS_FILE, os.F_OK):  # new members answer at that address too
+        return
     try:
         stored = _newest_in(directory, genesis)
     except (OSError, msgspec.DecodeError):  # a forked worker may lack permission to read

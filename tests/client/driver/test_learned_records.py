@@ -14,7 +14,7 @@ from dwcp import SyncClient, errors
 from dwcp.driver import learned_records
 from dwcp.proofs.trust_sources import load_history
 from dwcp_protocol.messages.epoch_chain import read_records, records_file
-from dwcp_runtime.files.client_directory import LEARNED_FILE, read_directory
+from dwcp_runtime.files.client_directory import ADDRESS_FILE, LEARNED_FILE, read_directory
 from dwcp_runtime.identity import Ed25519Verifier
 from support.cli.local import QUICKSTART, Local, local_cluster
 from support.client.epochs import Epochs
@@ -132,6 +132,20 @@ def test_saving_new_members_checks_no_old_signature(
         learned_records.save_new_members(tmp_path, epochs.chain(epochs.certified), before)
     assert read_records((tmp_path / LEARNED_FILE).read_bytes()) == tuple(epochs.certified)
     assert not checked
+
+
+@pytest.mark.parametrize("has_address", [False, True])
+def test_a_read_only_client_warns_unless_it_has_a_public_address(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, has_address: bool
+) -> None:
+    (tmp_path / LEARNED_FILE).mkdir()
+    if has_address:
+        (tmp_path / ADDRESS_FILE).write_text("dwcp.example:7000")
+    epochs = Epochs()
+    epochs.replace_member(0)
+    chain = epochs.chain(epochs.certified)
+    learned_records.save_new_members(tmp_path, chain, epochs.genesis.members)
+    assert (ADVICE in caplog.text) != has_address
 
 
 @pytest.mark.slow
