@@ -58,6 +58,8 @@ async def behind_proxy(
         await tasks.bootstrap(Settings(request_timeout_ms=20_000))
         (path / GENESIS_FILE).write_bytes(msgspec.msgpack.encode(tasks.genesis))
         (path / "permit").write_bytes(make_permit(tasks.genesis.record, tasks.operator.admin))
+        # A client keeps a connection's shortest round trip, and waits longer for distant members.
+        links.delay_s = 0.05
         async with Client.connect(
             tasks.genesis.record, tasks.client, limits=limits or Limits()
         ) as client:
@@ -72,7 +74,6 @@ async def carrying(
 ) -> AsyncIterator[None]:
     """Slow the link down, and check that the block needs little more than `size_bytes`."""
     links.rate_bps = mbit * 10**6
-    links.delay_s = 0.05
     links.carried_bytes = 0
     yield
     await client.put("last", "")  # its replies come after any repeated ones
@@ -189,7 +190,6 @@ async def test_a_gateway_keeps_a_lease_while_its_one_link_is_full(
         keys = [f"k/{n}" for n in range(300 if load == "delete" else 400)]
         await asyncio.gather(*(client.put(key, VALUE[:20_000]) for key in keys))
         link.rate_bps = 10**7
-        link.delay_s = 0.05
         link.carried_bytes = 0
         lease = (await call("lease/grant", TTL=5))["ID"]
         waits_bytes = []
