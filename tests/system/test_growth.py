@@ -19,6 +19,7 @@ import pytest
 from dwcp import Client
 from dwcp._session import reads
 from dwcp._session.reply_checker import SettledRequests
+from dwcp_gateway import backends
 from dwcp_gateway.grpc.rpc import RpcServer
 from dwcp_gateway.http.server import JsonServer
 from dwcp_replica.consensus.replica import Replica
@@ -81,6 +82,7 @@ async def test_a_gateway_forgets_connections_watches_and_paths(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(reads, "SETTLED_MAX", 2)
+    monkeypatch.setattr(backends, "CALLERS_REMEMBERED_MAX", 2)
     async with running() as gateway:
 
         async def churn(number: int) -> None:
