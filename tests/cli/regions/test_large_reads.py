@@ -13,8 +13,10 @@ from pathlib import Path
 
 import pytest
 
+from support.cli.continents import status_of
 from support.cli.internet import internet
 from support.cli.sites import agree, local_sites, policy_of
+from support.wait import until_sync
 
 pytestmark = [
     pytest.mark.linux,
@@ -89,7 +91,13 @@ def test_a_megabyte_moves_at_most_50_kb_between_regions(tmp_path: Path, count: i
                 print(f"{count} sites, {step}: {moved_bytes} bytes; {reads}")
                 return moved_bytes
 
+            def has_neighbour_caught_up() -> bool:
+                revisions = [status_of(host).revision for host in network.hosts[:count]]
+                return revisions[-1] == max(revisions)
+
             moved_by("put")
+            # A quorum answers without the neighbour. A client avoids a member that lacked a value.
+            until_sync(has_neighbour_caught_up, what="the neighbour has the value")
             moved = [moved_by(step) for step in ("get", "get", "get", "watch")]
             network.lose_everywhere(0.03)
             del network.loss[frozenset((count - 1, count))]

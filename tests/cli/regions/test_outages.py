@@ -11,18 +11,14 @@ import struct
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
-from http.client import HTTPSConnection
+from contextlib import contextmanager
 from pathlib import Path
 from socketserver import BaseRequestHandler, UDPServer
 
-import msgspec
 import pytest
 
 from dwcp import Client
-from dwcp_protocol.messages.status import StatusView
-from dwcp_runtime.tls.trust import client_context
-from support.cli.continents import ONE_WAY_MS, sites_on
+from support.cli.continents import ONE_WAY_MS, sites_on, status_of
 from support.cli.internet import Host, Internet, internet
 from support.cli.sites import NAMES, agree, local_sites, policy_of
 from support.factor import scaled
@@ -38,13 +34,6 @@ pytestmark = [
 OUTAGE_S = 6
 WAIT_S_MAX = 40
 SILENT_NAME_SERVER = "192.0.2.53"
-
-
-def status_of(host: Host) -> StatusView:
-    member = HTTPSConnection(host.ip, 7000, timeout=WAIT_S_MAX, context=client_context())
-    with host.visit(), closing(member):
-        member.request("GET", "/dwcp/v1/status")
-        return msgspec.json.decode(member.getresponse().read(), type=StatusView)
 
 
 def leaders(network: Internet) -> set[tuple[int | None, int | None, str | None]]:
