@@ -57,7 +57,7 @@ INSIDE_ONLY_ADVICE: Final = "This command cannot use the public address: run it 
 OUTDATED_FILES_ADVICE: Final = (
     "Servers with unknown keys answer at the members' addresses. If all members were replaced, or "
     "the cluster was recovered or restored, export this client again or use its new Secret, and "
-    "restart this program. For a device, also repeat `dwcp device enroll`. "
+    "restart this program. If it is a device, also enroll it again. "
     "See docs/how-to/recover.md#programs-after-a-recovery"
 )
 
