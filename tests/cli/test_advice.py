@@ -133,10 +133,7 @@ NOT_FOLLOWED = {
         "cli/data/doc.py: doc list",
         "replica/api/documents.py: doc token",
     },
-    "tests/cli/data/test_device.py": {
-        "cli/data/device.py: device list",
-        "client/driver/problems.py: device list",
-    },
+    "tests/cli/data/test_device.py": {"cli/data/device.py: device list"},
     "tests/cli/data/test_undo.py": {"maintenance/undo/room.py: compact"},
     "tests/cli/cluster/test_archive.py": {
         "cli/cluster/archive.py: archive list",
