@@ -66,6 +66,7 @@ def images(world: World) -> list[str]:
     return [pod["spec"]["containers"][0]["image"] for pod in world.kube.all("pods").values()]
 
 
+@pytest.mark.thorough
 def test_the_operator_repairs_members_but_updates_none_until_the_expression_is_replaced() -> None:
     with closing(World(image="dwcp:1")) as world:
         world.converge()

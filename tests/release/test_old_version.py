@@ -87,6 +87,7 @@ def test_a_new_member_can_restart_while_it_is_still_at_an_old_genesis(tmp_path: 
     assert marked_version(tmp_path) == CLUSTER_VERSION_MIN
 
 
+@pytest.mark.thorough
 def test_the_operator_leaves_running_members_with_the_old_version_alone() -> None:
     with closing(World()) as world:
         world.converge()

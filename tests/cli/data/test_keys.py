@@ -58,6 +58,7 @@ def test_a_prefix_is_read_across_pages(shared: Local) -> None:
     shared.here("del", "many/", "--prefix")
 
 
+@pytest.mark.thorough
 def test_only_an_explicit_option_deletes_every_key(cluster: Local, tmp_path: Path) -> None:
     manifest = tmp_path / "cluster.yaml"
     manifest.write_text(

@@ -110,6 +110,7 @@ def test_keys_that_changed_since_need_overwrite(shared: Local, client: SyncClien
     assert list(values(client).values()) == [b"old"] * 3
 
 
+@pytest.mark.thorough
 def test_each_step_reports_its_bytes(shared: Local, client: SyncClient) -> None:
     revision = put_and_delete(client, "u/a", "u/b")
     client.put("u/b", "new")
@@ -323,6 +324,7 @@ def test_with_a_retention_it_continues_right_after_a_compaction(cluster: Local) 
         assert values(client) == before
 
 
+@pytest.mark.thorough
 def test_an_open_range_says_where_its_saved_plan_ends(shared: Local, client: SyncClient) -> None:
     first = client.put("u/a", "wrong").revision
     undo(shared, f"{first}..", "--prefix=u/", code=1)

@@ -138,6 +138,7 @@ async def test_the_operator_applies_the_manifests_document_settings_and_restores
         await again.close()
 
 
+@pytest.mark.thorough
 async def test_a_new_expression_is_refused_and_a_stored_one_shows_the_last_write(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -62,6 +62,7 @@ async def test_creating_and_deleting_reaches_no_limit(
         )
 
 
+@pytest.mark.thorough
 async def test_a_full_local_disk_does_not_hide_that_a_document_was_deleted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

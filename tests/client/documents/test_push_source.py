@@ -14,6 +14,7 @@ from support.client.inside import synchronizer_of
 from support.wait import until
 
 
+@pytest.mark.thorough
 async def test_a_source_whose_messages_are_lost_is_replaced(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -341,6 +341,7 @@ async def test_the_watch_command_continues(tmp_path: Path) -> None:
         await process.stdout.readuntil(b"after\n")
 
 
+@pytest.mark.thorough
 async def test_a_start_in_the_clusters_directory_waits_until_a_new_key_is_listed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -366,6 +367,7 @@ async def test_a_start_in_the_clusters_directory_waits_until_a_new_key_is_listed
             await client.put("key", "value")
 
 
+@pytest.mark.thorough
 async def test_a_client_that_awaits_its_key_does_not_retry_soon(tmp_path: Path) -> None:
     async with (
         rotating_cluster(tmp_path) as rotation,

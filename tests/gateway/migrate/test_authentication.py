@@ -124,6 +124,7 @@ async def test_cut_over_and_roll_back_refuse_to_drop_authentication(
 
 
 @pytest.mark.parametrize("option", ["--data", pytest.param("--to", marks=pytest.mark.slow)])
+@pytest.mark.thorough
 async def test_a_copy_refuses_a_cluster_without_authentication(tmp_path: Path, option: str) -> None:
     """The source is another cluster's gateway."""
     for name in ("from", "to"):

@@ -81,6 +81,7 @@ async def test_only_the_last_f_members_have_a_time_limit(tmp_path: Path) -> None
     assert files.keys() == {member.identity for member in members[1:]}
 
 
+@pytest.mark.thorough
 async def test_an_endless_backup_ends_at_twice_the_quota(
     cluster: ProxiedCluster, tmp_path: Path
 ) -> None:

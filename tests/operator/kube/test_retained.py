@@ -485,6 +485,7 @@ async def test_a_cluster_of_another_format_is_refused_whatever_its_spec_is(
     assert [write.rpartition("/")[2] for write in shop.server.writes] == ["status", "events"]
 
 
+@pytest.mark.thorough
 async def test_volumes_of_another_format_are_neither_adopted_nor_recovered(
     shop: Namespace, tmp_path: Path
 ) -> None:

@@ -160,6 +160,7 @@ async def test_refusals_of_the_store_are_counted_for_their_owner(
 
 
 @pytest.mark.asyncio(loop_scope="module")
+@pytest.mark.thorough
 async def test_a_document_that_members_would_not_sync_is_not_opened(
     shared_cluster: Tasks, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -73,6 +73,7 @@ def test_a_read_of_a_damaged_record_fails(tmp_path: Path, read: str, damaged: by
 
 
 @pytest.mark.parametrize("first_letter", [b"a", b"z"])
+@pytest.mark.thorough
 def test_a_damaged_key_hides_no_other_record(tmp_path: Path, first_letter: bytes) -> None:
     """Each key is damaged in turn, also its copy in an inner page of LMDB's tree."""
     with closing(filled(tmp_path)) as directory:

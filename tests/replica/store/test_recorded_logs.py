@@ -24,12 +24,10 @@ CURRENT = files_in(FOLDER / str(CLUSTER_VERSION))
 
 
 def as_parameter(path: Path) -> object:
-    """`make test` replays one log of each later version, or each would slow it down."""
-    version = int(path.parent.name)
-    scenario = path.name.removesuffix(SUFFIX)
-    is_quick = scenario != "all_leases" if version == CLUSTER_VERSION_MIN else scenario == "drawn"
+    """`make test` replays one log of each version. The others are further cases."""
+    is_quick = path.name == f"drawn{SUFFIX}"
     marks = [] if is_quick else [pytest.mark.thorough]
-    return pytest.param(path, id=f"{version}/{path.name}", marks=marks)
+    return pytest.param(path, id=f"{path.parent.name}/{path.name}", marks=marks)
 
 
 @pytest.mark.parametrize("path", [as_parameter(path) for path in files_in()])

@@ -165,6 +165,7 @@ async def test_an_ended_connection_is_freed_without_the_garbage_collector(
         await server.close()
 
 
+@pytest.mark.thorough
 async def test_a_slow_hello_does_not_make_a_nearby_client_seem_distant() -> None:
     async with connected(TO_SERVER) as (client, server):
         asyncio.get_running_loop().call_later(0.4, client.send, b"hello")

@@ -54,6 +54,7 @@ def test_the_version_rises_to_the_lowest_after_the_last_member_has_run_for_a_whi
     assert (talk.replicas[0].record.epoch, talk.replicas[0].record.protocol) == (1, protocol)
 
 
+@pytest.mark.thorough
 def test_the_offer_of_a_member_that_was_rolled_back_expires() -> None:
     talk = Conversation()
     update(talk, range(3), NEW)
