@@ -12,6 +12,7 @@ import pytest
 from dwcp import errors
 from dwcp.connections import connection
 from dwcp.crdt import OperationRefused
+from dwcp.documents._sync import synchronizer
 from dwcp_protocol.limits import Backoff
 from dwcp_protocol.messages.constants import DEVICE_KEYS_MAX
 from dwcp_protocol.messages.rights import ClientRights
@@ -22,6 +23,13 @@ from support.wait import until
 pytestmark = pytest.mark.timeout(60)
 
 
+@pytest.fixture
+def quick_repeats(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A device's first report waits for this timer. The other tests keep its default."""
+    monkeypatch.setattr(synchronizer, "CHECK_S", 0.2)
+
+
+@pytest.mark.usefixtures("quick_repeats")
 async def test_a_device_reports_follows_orders_and_is_revoked(tmp_path: Path) -> None:
     async with fleet(tmp_path, "pump-1", "pump-2") as devices:
         wanted = devices.admin.doc("wanted")
@@ -224,6 +232,7 @@ async def test_conflicts_name_the_device_and_the_times(tmp_path: Path) -> None:
         assert time.time() * 1000 - 30_000 < first.time_ms < last.time_ms
 
 
+@pytest.mark.usefixtures("quick_repeats")
 async def test_a_watch_follows_documents_as_they_come_and_go(tmp_path: Path) -> None:
     async with fleet(tmp_path, "early", "late") as devices:
         await devices.report("early")
