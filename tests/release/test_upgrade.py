@@ -194,11 +194,15 @@ def restart_with(parts: Sequence[Local], python_path: str) -> None:
         assert "Change:" not in applied.stdout + applied.stderr
 
 
+def noted_version(volume: Path) -> int:
+    """The cluster version on this volume, or 0 while its member still waits for the genesis."""
+    markers = volume.glob("cluster-version-*[0-9]")
+    return max((int(path.name.rpartition("-")[2]) for path in markers), default=0)
+
+
 def cluster_versions(parts: Sequence[Local]) -> set[int]:
     """The cluster versions that the members have noted on their volumes."""
-    volumes = (volume for part in parts for volume in part.root.glob("members/*"))
-    markers = (volume.glob("cluster-version-*[0-9]") for volume in volumes)
-    return {max(int(path.name.rpartition("-")[2]) for path in paths) for paths in markers}
+    return {noted_version(volume) for part in parts for volume in part.root.glob("members/*")}
 
 
 def wait_for_version(parts: Sequence[Local], version: int) -> None:
