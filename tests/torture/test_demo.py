@@ -27,13 +27,13 @@ async def run_then_pause(self):
     is_lasting = await run_once(self)
     if self.up and self.member == 0:
         self._set_state(up=False)
-        await asyncio.sleep(8)
+        await asyncio.sleep(300)
     return is_lasting
 
 connection.Connection._run_once = run_then_pause
 main()
 """
-"""The command, with a client that is late to reconnect to the member that will lie."""
+"""The command, with a client that reconnects too late to meet the member that will lie."""
 
 
 def run_demo(

@@ -303,10 +303,10 @@ class Steps:
         self.say(f"\n5. We make {liar} lie, as if an attacker controlled it.")
         self.cluster.lie(liar)
         self.cluster.stop_member(liar, signal.SIGTERM)
-        await wait_until(f"the client names {liar}", lambda: self._is_named_by_client(liar))
-        self.say("   It forges answers. The client notices that, and ignores them.")
-
         began_s = time.monotonic()
+        await wait_until(f"a client names {liar}", lambda: self._is_named_by_a_client(liar))
+        self.say("   It forges answers. A client notices that, and ignores them.")
+
         await wait_until(f"{liar} is convicted and replaced", lambda: self._is_replaced(liar))
         self.say("   The client reports it to the other members. Its signatures prove the lie.")
         await self._wait_for_leader(other_than=liar)
@@ -366,8 +366,9 @@ class Steps:
         status = await self.cluster.status()
         return any(member.name == name and member.ready for member in status.members)
 
-    async def _is_named_by_client(self, liar: str) -> bool:
-        return liar in self.load.client.liars
+    async def _is_named_by_a_client(self, liar: str) -> bool:
+        # The supervisor's own client may catch the liar before ours has reconnected to it.
+        return liar in self.load.client.liars or await self._is_replaced(liar)
 
     async def _is_replaced(self, liar: str) -> bool:
         """True if the liar is no longer a member, and there is a proof against it."""
