@@ -74,12 +74,15 @@ async def fail_each(path: Path, programs: Path, tell: Callable[[str], None]) -> 
         assert vault.failures == failures
         await asyncio.gather(*(until_renewed(client, lease) for _, lease in held))
         assert await locks() == held
-        assert patroni.sql("pg0", "select pg_postmaster_start_time()") == started, "it was demoted"
+        last_started = patroni.sql("pg0", "select pg_postmaster_start_time()")
+        assert last_started == started, f"it was demoted\n{patroni.node('pg0').log()}"
 
     run(["nft", "-f", "-"], stdin=FIREWALL)
     async with process_cluster(path, settings=Settings()) as (_, data), AsyncExitStack() as stack:
         client = await stack.enter_async_context(Client.from_directory(data))
         gateways = {port: await start(port) for port in PORTS}
+        for gateway in gateways.values():
+            await until_all_are_listed(gateway)
         addresses = [gateway.address for gateway in gateways.values()]
         with (
             Patroni(programs, ",".join(addresses)) as patroni,
@@ -131,6 +134,19 @@ async def until_healthy(gateway: GatewayProcess) -> None:
         status = None
         while status != 200:  # the gateway spaces its checks
             status, _ = await get(f"{gateway.url}/health")
+
+
+async def until_all_are_listed(gateway: GatewayProcess) -> None:
+    """Vault and Patroni use only listed gateways, and a new one is listed after up to a second."""
+
+    async def lists_all() -> bool:
+        url = f"{gateway.url}/v3/cluster/member/list"
+        async with aiohttp.request("POST", url, json={}) as answer:
+            members = (await answer.json())["members"]
+        listed = [url for member in members for url in member.get("clientURLs", [])]
+        return len(listed) == len(PORTS)
+
+    await until(lists_all, what="all gateways are listed", timeout_s=WAIT_S)
 
 
 async def until_renewed(client: Client, lease: int) -> None:
