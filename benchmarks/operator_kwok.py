@@ -302,7 +302,9 @@ def main() -> None:
     subprocess.run(route, check=True)
     with ExitStack() as running:
         chosen = "--manage-nodes-with-annotation-selector=kwok.x-k8s.io/node=fake"
-        running.enter_context(process(str(options.kwok), chosen, f"--cidr={NETWORK}"))
+        # Without a Lease, the node reports so rarely that Kubernetes keeps taking it for lost.
+        lease = "--node-lease-duration-seconds=20"
+        running.enter_context(process(str(options.kwok), chosen, lease, f"--cidr={NETWORK}"))
         running.enter_context(process(sys.executable, __file__, "--signer", ready=True))
         row = uvloop.run(measure(options.clusters, options.seconds))
     print(row, flush=True)
