@@ -288,7 +288,8 @@ def in_sandbox(words: list[str]) -> int:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--clusters", type=int, default=200)
-    parser.add_argument("--seconds", type=float, default=60.0)
+    # The operator reads a settled cluster every 120 s. A shorter run would miss some clusters.
+    parser.add_argument("--seconds", type=float, default=240.0)
     parser.add_argument("--kwok", type=Path, help="use an API server that is already running")
     parser.add_argument("--write", type=Path)
     parser.add_argument("--signer", action="store_true", help=argparse.SUPPRESS)
