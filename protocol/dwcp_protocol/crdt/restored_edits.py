@@ -70,6 +70,9 @@ class RestoredEdits:
 
     def _advance_to(self, old_hash: bytes) -> None:
         graph = self._old.graph
+        if old_hash not in graph:
+            # Damage has cut this edit off from its past. A guess could replace unseen content.
+            return
         current = (graph.numbers[old_hash],)
         for dot in map(graph.dot, graph.beyond(self._previous, current)):
             session = session_of(dot)

@@ -10,7 +10,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from dwcp import Client
+from dwcp import Client, errors
 from dwcp.client import DOCUMENTS_FILE
 from dwcp_maintenance.backups.sources import Sources
 from dwcp_protocol.crdt import Document
@@ -37,6 +37,14 @@ def successor_of(old: Cluster, backup: str, folder: Path) -> Tasks:
     new.client = old.keys[0]
     new.operator.clients = old.keys
     return new
+
+
+def damage_edit(file: Path, position: int) -> None:
+    """Flip a bit in the checksum of an edit's row."""
+    with closing(sqlite3.connect(file)) as db, db:
+        edits = db.execute("SELECT number, crc FROM operations ORDER BY number").fetchall()
+        number, crc = edits[position]
+        db.execute("UPDATE operations SET crc = ? WHERE number = ?", (crc ^ 1, number))
 
 
 @pytest.mark.slow
@@ -120,3 +128,44 @@ async def test_a_repaired_file_still_knows_that_its_edits_are_from_the_old_clust
             await bob.doc("notes").synced()
             assert bob.doc("notes").view() == {"body": "kept offline"}
     assert (folder / f"{DOCUMENTS_FILE}.old").exists()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("damaged_edit", "expected"),
+    [
+        pytest.param(0, {"kept": 1, "offline": 2}, id="in the backup"),
+        pytest.param(1, {"kept": 1, "offline": 2}, id="after the backup"),
+        # The list of unsent edits could be the damaged part, so the client repeats all its edits.
+        pytest.param(2, {"kept": 1, "undone": 1, "offline": 1}, id="unsent"),
+    ],
+)
+async def test_the_edits_that_follow_a_damaged_one_reach_the_restored_cluster(
+    tmp_path: Path, damaged_edit: int, expected: dict[str, int]
+) -> None:
+    folder = tmp_path / "documents"
+    async with cluster(tmp_path / "old", "raft") as old, old.client(0, folder) as ann:
+        notes = ann.doc("notes")
+        with notes.edit() as edit:
+            edit.increment("kept")
+        await notes.safe()
+        backup = await back_up(old, tmp_path)
+        with notes.edit() as edit:
+            edit.increment("undone")
+        await notes.safe()
+    async with old.client(0, folder) as ann:
+        for _ in range(2):
+            with ann.doc("notes").edit() as edit:
+                edit.increment("offline")
+    damage_edit(folder / DOCUMENTS_FILE, damaged_edit)
+
+    async with successor_of(old, backup, tmp_path) as new:
+        await new.bootstrap()
+        async with Client.connect(new.genesis, old.keys[0], documents_dir=folder) as ann:
+            if expected["offline"] == 1:
+                with pytest.raises(errors.Indeterminate, match="1 of its unsent edits"):
+                    await ann.doc("notes").safe()
+            await ann.doc("notes").safe()
+        async with Client.connect(new.genesis, old.keys[1]) as bob:
+            await bob.doc("notes").synced()
+            assert bob.doc("notes").view() == expected
