@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
-from contextlib import closing
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing
 from pathlib import Path
 
 import msgspec
@@ -14,7 +15,10 @@ from dwcp import Client, errors
 from dwcp.client import DOCUMENTS_FILE
 from dwcp_maintenance.backups.sources import Sources
 from dwcp_protocol.crdt import Document
+from dwcp_protocol.messages.documents.strategies import DocumentSettings
+from dwcp_protocol.messages.rights import ClientRights
 from dwcp_protocol.trusted_history import TrustedHistory
+from dwcp_replica.limits import NodeLimits
 from dwcp_runtime.files.client_directory import GENESIS_FILE
 from support.backups.history import rows
 from support.client.documents import Cluster, cluster, typed
@@ -37,6 +41,16 @@ def successor_of(old: Cluster, backup: str, folder: Path) -> Tasks:
     new.client = old.keys[0]
     new.operator.clients = old.keys
     return new
+
+
+@asynccontextmanager
+async def while_stopped(members: Tasks) -> AsyncIterator[None]:
+    for place in members.places:
+        await members.stop(place)
+    yield
+    for place in members.places:
+        members.start(place, token=False)
+    await members.http.all_ready(members.places)
 
 
 def damage_edit(file: Path, position: int) -> None:
@@ -169,3 +183,35 @@ async def test_the_edits_that_follow_a_damaged_one_reach_the_restored_cluster(
         async with Client.connect(new.genesis, old.keys[1]) as bob:
             await bob.doc("notes").synced()
             assert bob.doc("notes").view() == expected
+
+
+@pytest.mark.slow
+async def test_an_offline_edit_of_a_compacted_copy_survives_a_restore_and_a_restart(
+    tmp_path: Path,
+) -> None:
+    folder = tmp_path / "documents"
+    limits = NodeLimits(frontier_check_s=0.1)
+    async with cluster(tmp_path / "old", "raft", limits=limits) as old:
+        # This edit belongs to an epoch that the restored cluster has not reached.
+        await old.tasks.set_client("client-1", rights=ClientRights(read=("",), write=()))
+        async with old.client(0, folder) as ann:
+            await ann.set_document_settings(DocumentSettings((), 1))
+            notes = ann.doc("notes")
+            typed(notes, "kept")
+            await notes.safe()
+            await until(lambda: notes.document.compactions, what="it is compacted", timeout_s=30)
+            assert not list(notes.document.operations())
+            backup = await back_up(old, tmp_path)
+
+    async with successor_of(old, backup, tmp_path) as new:
+        await new.bootstrap()
+        async with (
+            while_stopped(new),
+            Client.connect(new.genesis, old.keys[0], documents_dir=folder) as ann,
+        ):
+            typed(ann.doc("notes"), " offline")
+        async with Client.connect(new.genesis, old.keys[0], documents_dir=folder) as ann:
+            await ann.doc("notes").safe()
+        async with Client.connect(new.genesis, old.keys[1]) as bob:
+            await bob.doc("notes").synced()
+            assert bob.doc("notes").view() == {"body": "kept offline"}

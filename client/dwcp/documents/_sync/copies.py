@@ -42,7 +42,7 @@ from dwcp_protocol.crdt.resign import is_too_old, resign
 from dwcp_protocol.messages.documents.devices import DeviceKeys, rights_of_device
 from dwcp_protocol.messages.documents.operations import STAMP_MAX, decode_operation_header
 from dwcp_protocol.messages.records import scope_of
-from dwcp_protocol.messages.signing import Signer
+from dwcp_protocol.messages.signing import ZERO_HASH, Signer
 from dwcp_runtime.documents.errors import log_failure
 
 COMBINE_EVERY: Final = 64
@@ -87,7 +87,8 @@ class Copies:
             # The file's note of its cluster has no checksum, so let the signatures decide.
             if not any(map(document.is_signed, islice(document.operations(), 1))):
                 self.track(name).is_foreign = True
-                document.rules = replace(rules, authors=current_authors)
+                # Sign its new edits for no cluster, or they could mislead the next run's check.
+                document.rules = replace(rules, genesis=ZERO_HASH, authors=current_authors)
         for name, unsent in saved.unsent.items():
             tracked = self.track(name)
             for operation in unsent:
