@@ -22,6 +22,7 @@ from dwcp_replica.limits import NodeLimits
 from dwcp_runtime.files.client_directory import GENESIS_FILE
 from support.backups.history import rows
 from support.client.documents import Cluster, cluster, typed
+from support.client.inside import synchronizer_of
 from support.replica.backups import from_backup
 from support.replica.harness import Tasks
 from support.wait import until
@@ -59,6 +60,18 @@ def damage_edit(file: Path, position: int) -> None:
         edits = db.execute("SELECT number, crc FROM operations ORDER BY number").fetchall()
         number, crc = edits[position]
         db.execute("UPDATE operations SET crc = ? WHERE number = ?", (crc ^ 1, number))
+
+
+def damage_table(file: Path, table: str) -> None:
+    """Flip a bit in the type of the table's first page, so that no row can be read."""
+    with closing(sqlite3.connect(file)) as db:
+        (page,) = db.execute(
+            "SELECT rootpage FROM sqlite_master WHERE name = ?", (table,)
+        ).fetchone()
+        (page_bytes,) = db.execute("PRAGMA page_size").fetchone()
+    content = bytearray(file.read_bytes())
+    content[(page - 1) * page_bytes] ^= 2
+    file.write_bytes(content)
 
 
 @pytest.mark.slow
@@ -115,7 +128,7 @@ async def test_unconfirmed_edits_are_repeated_and_confirmed_ones_stay_undone(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("damage_found", ["while in use", "at the start"])
+@pytest.mark.parametrize("damage_found", ["while in use", "in the schema", "in the clusters"])
 async def test_a_repaired_file_still_knows_that_its_edits_are_from_the_old_cluster(
     tmp_path: Path, damage_found: str
 ) -> None:
@@ -130,13 +143,18 @@ async def test_a_repaired_file_still_knows_that_its_edits_are_from_the_old_clust
             with closing(sqlite3.connect(folder / DOCUMENTS_FILE)) as db:
                 db.execute("DROP TABLE never_sent")
         typed(notes, " offline")
-    if damage_found == "at the start":
+    if damage_found == "in the schema":
         file = folder / DOCUMENTS_FILE
         file.write_bytes(file.read_bytes().replace(b"genesis BLOB", b"fenesis BLOB"))
+    if damage_found == "in the clusters":
+        damage_table(folder / DOCUMENTS_FILE, "clusters")
 
     async with successor_of(old, backup, tmp_path) as new:
         await new.bootstrap()
         async with Client.connect(new.genesis, old.keys[0], documents_dir=folder) as ann:
+            if damage_found == "in the clusters":
+                with pytest.raises(errors.Indeterminate, match="some of its unsent edits"):
+                    await ann.doc("notes").safe()
             await ann.doc("notes").safe()
         async with Client.connect(new.genesis, old.keys[1]) as bob:
             await bob.doc("notes").synced()
@@ -186,6 +204,36 @@ async def test_the_edits_that_follow_a_damaged_one_reach_the_restored_cluster(
 
 
 @pytest.mark.slow
+async def test_a_repair_before_the_first_contact_with_the_restored_cluster_keeps_the_edits(
+    tmp_path: Path,
+) -> None:
+    folder = tmp_path / "documents"
+    async with cluster(tmp_path / "old", "raft") as old, old.client(0, folder) as ann:
+        typed(ann.doc("notes"), "kept")
+        await ann.doc("notes").safe()
+        backup = await back_up(old, tmp_path)
+    async with old.client(0, folder) as ann:
+        typed(ann.doc("notes"), " before")
+
+    async with successor_of(old, backup, tmp_path) as new:
+        await new.bootstrap()
+        async with (
+            while_stopped(new),
+            Client.connect(new.genesis, old.keys[0], documents_dir=folder) as ann,
+        ):
+            notes = ann.doc("notes")
+            with closing(sqlite3.connect(folder / DOCUMENTS_FILE)) as db:
+                db.execute("DROP TABLE never_sent")
+            typed(notes, " after")
+        async with Client.connect(new.genesis, old.keys[0], documents_dir=folder) as ann:
+            await ann.doc("notes").safe()
+        async with Client.connect(new.genesis, old.keys[1]) as bob:
+            await bob.doc("notes").synced()
+            assert bob.doc("notes").view() == {"body": "kept before after"}
+    assert (folder / f"{DOCUMENTS_FILE}.old").exists()
+
+
+@pytest.mark.slow
 async def test_an_offline_edit_of_a_compacted_copy_survives_a_restore_and_a_restart(
     tmp_path: Path,
 ) -> None:
@@ -215,3 +263,18 @@ async def test_an_offline_edit_of_a_compacted_copy_survives_a_restore_and_a_rest
         async with Client.connect(new.genesis, old.keys[1]) as bob:
             await bob.doc("notes").synced()
             assert bob.doc("notes").view() == {"body": "kept offline"}
+
+
+@pytest.mark.slow
+async def test_damage_alone_does_not_make_a_client_sign_its_edits_again(tmp_path: Path) -> None:
+    folder = tmp_path / "documents"
+    async with cluster(tmp_path / "members", "raft") as here, here.client(0, folder) as ann:
+        for text in ("damaged", " intact"):
+            typed(ann.doc("notes"), text)
+            await ann.doc("notes").safe()
+    damage_edit(folder / DOCUMENTS_FILE, 0)
+    damage_table(folder / DOCUMENTS_FILE, "clusters")
+
+    async with here.client(0, folder) as ann:
+        assert len(ann.doc("notes").unsent()) == 1
+        assert not synchronizer_of(ann.doc("notes")).copies.is_draft("notes")

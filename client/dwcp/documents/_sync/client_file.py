@@ -169,7 +169,7 @@ class ClientFile(DocumentFile):
         for name, value in rows.facts.items():
             self._queue(partial(_write_fact, name, value))
         # Otherwise edits from before a restore would never be signed again.
-        self._queue(partial(_write_clusters, rows.clusters))
+        self.note_clusters(rows.clusters)
         self.note_waiting(rows.waiting)
         self._write(is_synced=True)
 
@@ -243,6 +243,10 @@ class ClientFile(DocumentFile):
             if change.name == dump.name:
                 self._changes.pop(ticket, None)
         self._queue(lambda db: replace_document(db, dump), dump.name)
+
+    def note_clusters(self, clusters: dict[str, bytes]) -> None:
+        """Queue the note of the genesis that each of these documents came from. See `enter`."""
+        self._queue(partial(_write_clusters, clusters))
 
     def note_waiting(self, hashes: Iterable[bytes], *, is_never_sent: bool = False) -> None:
         """Queue the note that these edits wait for receipts."""

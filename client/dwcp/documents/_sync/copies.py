@@ -17,7 +17,7 @@ import secrets
 import time
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from itertools import dropwhile, filterfalse, islice
+from itertools import chain, dropwhile, filterfalse, islice
 from typing import Final
 
 import msgspec
@@ -85,7 +85,8 @@ class Copies:
         for name in file.enter(rules.genesis, self.store.names()):
             document = self.store.find(name)
             # The file's note of its cluster has no checksum, so let the signatures decide.
-            if not any(map(document.is_signed, islice(document.operations(), 1))):
+            operations = chain(document.operations(), document.held)
+            if not any(map(document.is_signed, islice(operations, 1))):
                 self.track(name).is_foreign = True
                 # Sign its new edits for no cluster, or they could mislead the next run's check.
                 document.rules = replace(rules, genesis=ZERO_HASH, authors=current_authors)
@@ -394,6 +395,8 @@ class Copies:
         assert self._file is not None, "only the file asks for this"
         for name in list(self.store.names()):
             self._rewrite(name)
+        foreign = [name for name, tracked in self.tracked.items() if tracked.is_foreign]
+        self._file.note_clusters(dict.fromkeys(foreign, ZERO_HASH))
         self._file.enter(self.store.rules.genesis, ())
 
 

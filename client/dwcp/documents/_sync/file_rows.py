@@ -12,6 +12,7 @@ import msgspec
 
 from dwcp_protocol.crdt import Operation, document_of
 from dwcp_protocol.messages.documents.operations import decode_operation
+from dwcp_protocol.messages.signing import ZERO_HASH
 from dwcp_runtime.documents.file import SQLITE_ERRORS, head_row
 
 _TABLES: Final = frozenset(
@@ -28,6 +29,7 @@ class FileRows:
     - `waiting` has the hashes of the edits that are not safe, and `never_sent` some of these.
     - `has_all_waiting` is False if a part of `waiting` could not be read.
     - `clusters` has the hashes of genesis records that `DocumentFile.enter` has saved.
+      ZERO_HASH stands for an unknown cluster.
     """
 
     heads: dict[str, tuple[bytes | None, int]] = field(default_factory=dict)
@@ -73,6 +75,11 @@ def read_rows(db: sqlite3.Connection) -> FileRows:
         match row:
             case (str(name), bytes(genesis)):
                 rows.clusters[name] = genesis
+    if rows.is_damaged:
+        is_intact = list(select("PRAGMA integrity_check(clusters)")) == [("ok",)]
+        if not is_intact or not rows.clusters:
+            # Any document may be from before a restore. Its signatures will tell.
+            rows.clusters = dict.fromkeys(rows.heads, ZERO_HASH) | rows.clusters
     # `DocumentFile.enter` runs these queries. They must not fail there, where nothing is repaired.
     list(select("SELECT name, genesis FROM clusters"))
     list(select("SELECT genesis FROM clusters WHERE name = ''"))
