@@ -15,7 +15,7 @@ import pytest
 from dwcp import errors
 from dwcp.client import DOCUMENTS_FILE
 from dwcp.documents._sync.copies import COMBINE_EVERY
-from dwcp.documents._sync.synchronizer import FOLLOW_MS
+from dwcp.documents._sync.synchronizer import CHECK_S, FOLLOW_MS
 from dwcp.documents.doc import Doc
 from dwcp_protocol.crdt.replication.receipts import OUTBOX_MAX
 from dwcp_protocol.messages.constants import AUTHOR_SESSIONS_MIN
@@ -158,6 +158,32 @@ async def test_a_flipped_bit_costs_at_most_its_own_edit(
             await doc.safe()
             assert doc.view() == {"reports": 51 - lost, "celsius": 49}
         assert await devices.read("pump") == {"reports": 51 - lost, "celsius": 49}
+
+
+@pytest.mark.slow
+async def test_the_edits_after_a_lost_one_are_sent_although_the_members_come_late(
+    tmp_path: Path,
+) -> None:
+    async with fleet(tmp_path, "pump") as devices:
+        # The device has no earlier edit, whose receipts would delay its next repeat.
+        count(devices.admin.doc("reported/pump"))
+        await devices.admin.doc("reported/pump").safe()
+        async with devices.device("pump") as pump:
+            await pump.doc("reported/pump").synced()
+        await count_offline(devices, 3)
+        flip_in_edit(devices.folder("pump") / DOCUMENTS_FILE, 2)
+        members = devices.here.tasks
+        for place in members.places:
+            await members.stop(place)
+        async with devices.device("pump") as pump:
+            doc = pump.doc("reported/pump")
+            with pytest.raises(errors.NotEnoughReplies):
+                await doc.safe(timeout_ms=int(2 * CHECK_S * 1000))
+            for place in members.places:
+                members.start(place, token=False)
+            with pytest.raises(errors.Indeterminate, match="1 of its unsent edits may be lost"):
+                await doc.safe()
+        assert (await devices.read("pump"))["reports"] == 3
 
 
 async def test_a_loss_is_reported_once(tmp_path: Path) -> None:

@@ -870,9 +870,10 @@ class Synchronizer:
             if time.monotonic() - checked_s > CHECK_S - TICK_S:
                 checked_s = time.monotonic()
                 self._sync_in_background()
-                self.sender.repeat_overdue(self.copies.tracked)
+                # This comes first: after a repeat, no member counts as in sync until it answers.
                 for name in [name for name in self._open if self.copies.tracked[name].has_gaps]:
                     self._close_gaps(name)
+                self.sender.repeat_overdue(self.copies.tracked)
                 if any(tracked.is_behind for tracked in self.copies.tracked.values()):
                     self._wakeup.set()
             if self._file is not None:
