@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from dwcp.documents._sync.client_file import ClientFile
+from dwcp_protocol.crdt.document import Dump
 from support.client.documents import write
 from support.client.inside import database_of
 from support.crdt.people import document
@@ -26,6 +27,19 @@ async def test_an_edit_is_synced_to_disk_although_a_confirmation_is_not(tmp_path
         assert database_of(file).execute("PRAGMA synchronous").fetchone() == NORMAL
         file.save_own("notes", [operation], is_never_sent=False)
         assert database_of(file).execute("PRAGMA synchronous").fetchone() == FULL
+
+
+def test_a_flipped_name_does_not_give_a_document_the_incarnation_of_another(tmp_path: Path) -> None:
+    path = tmp_path / "documents.db"
+    with closing(ClientFile(path)) as file:
+        file.rewrite(Dump("pump-1", None, (), (), incarnation=5))
+        file.rewrite(Dump("pump-3", None, (), (), incarnation=6))
+    path.write_bytes(path.read_bytes().replace(b"pump-3", b"pump-1", 1))
+
+    with closing(ClientFile(path)) as file:
+        file.read(bytes(32))
+        saved = file.documents(document("pump-1").rules)
+    assert saved.store.find("pump-1").incarnation == 0
 
 
 @pytest.mark.slow

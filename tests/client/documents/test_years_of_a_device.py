@@ -186,6 +186,44 @@ async def test_the_edits_after_a_lost_one_are_sent_although_the_members_come_lat
         assert (await devices.read("pump"))["reports"] == 3
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("is_compacted", [False, True], ids=["whole history", "compacted"])
+@pytest.mark.parametrize(
+    "damage",
+    [
+        pytest.param("UPDATE documents SET incarnation = incarnation + 4", id="higher incarnation"),
+        pytest.param("UPDATE documents SET incarnation = incarnation - 1", id="lower incarnation"),
+        pytest.param("UPDATE documents SET name = 'reported/pumq'", id="name"),
+    ],
+)
+async def test_damage_to_the_incarnation_loses_no_edit(
+    tmp_path: Path, damage: str, is_compacted: bool
+) -> None:
+    async with fleet(tmp_path, "pump", limits=EAGER) as devices:
+        await devices.here.create("older")  # so that a lower incarnation is not 0
+        await devices.report("pump")
+        if is_compacted:
+            await restart_until_compacted(devices, 1)
+        async with devices.device("pump") as pump:
+            doc = pump.doc("reported/pump")
+            await doc.synced()
+            with doc.edit() as edit:
+                edit.set("fault", "jammed")
+            await doc.safe()
+        reports = (await devices.read("pump"))["reports"]
+        async with devices.device("pump", via=()) as offline:
+            with offline.doc("reported/pump").edit() as edit:
+                edit.remove("fault")
+                edit.increment("reports")
+        with closing(sqlite3.connect(devices.folder("pump") / DOCUMENTS_FILE)) as db, db:
+            db.execute(damage)
+        await count_offline(devices, 2)
+
+        async with devices.device("pump") as pump:
+            await pump.doc("reported/pump").safe()
+        assert await devices.read("pump") == {"reports": reports + 3, "celsius": 1}
+
+
 async def test_a_loss_is_reported_once(tmp_path: Path) -> None:
     async with fleet(tmp_path, "pump") as devices:
         await count_offline(devices, 3)

@@ -339,7 +339,8 @@ class Copies:
         name = document.name
         tracked = self.track(name)
         session = draft.rules.session
-        unsafe = tracked.outbox.unsafe()
+        kept = self._keep_signed(draft, document)
+        unsafe = [edit for edit in tracked.outbox.unsafe() if edit not in kept]
         earlier = {edit for edit in unsafe if decode_operation_header(edit.body).session != session}
         too_old = self._too_old(name, [edit for edit in unsafe if edit in earlier])
         # Find the edits that `document` lacks. These include all edits from this run of the
@@ -348,7 +349,7 @@ class Copies:
         # behind.
         included = set(filter(document.has, earlier)).difference(too_old)
         missing = [edit for edit in unsafe if edit not in included]
-        dropped = set(draft.operations()).difference(missing)
+        dropped = set(draft.operations()).difference(missing, kept)
         lost_count = sum(not document.has(edit) for edit in dropped)
         if lost_count:
             _log.warning("the cluster's backup lacked %d edits of %r", lost_count, name)
@@ -367,6 +368,20 @@ class Copies:
         )
         tracked.outbox.replace(missing, repeated)
         self._hold_back(name, missing, repeated)
+
+    def _keep_signed(self, draft: Document, document: Document) -> set[Operation]:
+        """Copy the operations that are valid as they are, and return them.
+
+        A draft has such operations if damage to the file has destroyed its incarnation.
+        """
+        unsafe = self.track(draft.name).outbox.unsafe()
+        kept = set()
+        for operation in dict.fromkeys(chain(draft.operations(), draft.held, unsafe)):
+            is_earlier = decode_operation_header(operation.body).session != draft.rules.session
+            if is_earlier and document.is_signed(operation):
+                document.receive(operation)
+                kept.add(operation)
+        return kept
 
     def _hold_back(self, name: str, old: Sequence[Operation], new: Sequence[Operation]) -> None:
         """Note that `new` has replaced `old`. The members may get it only after it is saved."""

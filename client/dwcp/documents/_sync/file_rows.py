@@ -25,7 +25,7 @@ _TABLES: Final = frozenset(
 class FileRows:
     """What a file holds.
 
-    - `heads` has each document's (image, incarnation). A damaged image is None.
+    - `heads` has each document's (image, incarnation), unless that row is damaged.
     - `waiting` has the hashes of the edits that are not safe, and `never_sent` some of these.
     - `has_all_waiting` is False if a part of `waiting` could not be read.
     - `clusters` has the hashes of genesis records that `DocumentFile.enter` has saved.
@@ -92,12 +92,14 @@ def _matches(data: object, crc: object) -> bool:
 
 
 def _add_head(rows: FileRows, name: object, image: object, incarnation: object, crc: int) -> None:
-    if not isinstance(name, str) or not isinstance(incarnation, int) or incarnation < 0:
+    if not isinstance(name, str) or not isinstance(incarnation, int):
+        rows.is_damaged = True
+    elif name in rows.heads:  # the checksum does not cover the name, so either row may be wrong
+        del rows.heads[name]
         rows.is_damaged = True
     elif isinstance(image, bytes | None) and head_row(name, image, incarnation)[-1] == crc:
         rows.heads[name] = image, incarnation
     else:
-        rows.heads[name] = None, incarnation
         rows.is_damaged = True
 
 
