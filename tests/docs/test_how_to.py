@@ -152,6 +152,12 @@ def test_the_audit_guide_works(here: Path) -> None:
         page.callback(page.sh, down)
         for command in takewhile(lambda line: "allowVeto" not in line, tutorial):
             page.sh(command)
+        # A site that has just started may still be checking whether the cluster answers.
+        until_sync(
+            lambda: page.sh("dwcp status --data tokyo >/dev/null 2>&1; echo $?").strip() == "0",
+            what="tokyo reports that the cluster is available",
+            timeout_s=60,
+        )
         page.own = {
             "5f0c...": json.loads(page.sh("dwcp status --data tokyo -o json"))["genesisHash"]
         }
