@@ -20,6 +20,7 @@ from dwcp_protocol.messages.rights import ClientRights
 from dwcp_protocol.trusted_history import TrustedHistory
 from dwcp_replica.limits import NodeLimits
 from dwcp_runtime.files.client_directory import GENESIS_FILE
+from dwcp_runtime.identity import Ed25519Signer
 from support.backups.history import rows
 from support.client.documents import Cluster, cluster, typed
 from support.client.inside import synchronizer_of
@@ -52,6 +53,14 @@ async def while_stopped(members: Tasks) -> AsyncIterator[None]:
     for place in members.places:
         members.start(place, token=False)
     await members.http.all_ready(members.places)
+
+
+async def read_notes(members: Tasks, key: Ed25519Signer) -> object:
+    """What a client without a file sees."""
+    async with Client.connect(members.genesis, key) as reader:
+        notes = reader.doc("notes")
+        await notes.synced()
+        return notes.view()
 
 
 def damage_edit(file: Path, position: int) -> None:
@@ -156,9 +165,7 @@ async def test_a_repaired_file_still_knows_that_its_edits_are_from_the_old_clust
                 with pytest.raises(errors.Indeterminate, match="some of its unsent edits"):
                     await ann.doc("notes").safe()
             await ann.doc("notes").safe()
-        async with Client.connect(new.genesis, old.keys[1]) as bob:
-            await bob.doc("notes").synced()
-            assert bob.doc("notes").view() == {"body": "kept offline"}
+        assert await read_notes(new, old.keys[1]) == {"body": "kept offline"}
     assert (folder / f"{DOCUMENTS_FILE}.old").exists()
 
 
@@ -198,9 +205,7 @@ async def test_the_edits_that_follow_a_damaged_one_reach_the_restored_cluster(
                 with pytest.raises(errors.Indeterminate, match="1 of its unsent edits"):
                     await ann.doc("notes").safe()
             await ann.doc("notes").safe()
-        async with Client.connect(new.genesis, old.keys[1]) as bob:
-            await bob.doc("notes").synced()
-            assert bob.doc("notes").view() == expected
+        assert await read_notes(new, old.keys[1]) == expected
 
 
 @pytest.mark.slow
@@ -227,9 +232,7 @@ async def test_a_repair_before_the_first_contact_with_the_restored_cluster_keeps
             typed(notes, " after")
         async with Client.connect(new.genesis, old.keys[0], documents_dir=folder) as ann:
             await ann.doc("notes").safe()
-        async with Client.connect(new.genesis, old.keys[1]) as bob:
-            await bob.doc("notes").synced()
-            assert bob.doc("notes").view() == {"body": "kept before after"}
+        assert await read_notes(new, old.keys[1]) == {"body": "kept before after"}
     assert (folder / f"{DOCUMENTS_FILE}.old").exists()
 
 
@@ -260,9 +263,7 @@ async def test_an_offline_edit_of_a_compacted_copy_survives_a_restore_and_a_rest
             typed(ann.doc("notes"), " offline")
         async with Client.connect(new.genesis, old.keys[0], documents_dir=folder) as ann:
             await ann.doc("notes").safe()
-        async with Client.connect(new.genesis, old.keys[1]) as bob:
-            await bob.doc("notes").synced()
-            assert bob.doc("notes").view() == {"body": "kept offline"}
+        assert await read_notes(new, old.keys[1]) == {"body": "kept offline"}
 
 
 @pytest.mark.slow
