@@ -68,6 +68,20 @@ async def test_restarts_take_no_more_space_and_an_old_clone_loses_nothing(tmp_pa
 
 
 @pytest.mark.slow
+async def test_a_device_that_reaches_too_few_members_is_told_how_many_it_needs(tmp_path: Path) -> None:
+    async with fleet(tmp_path, "pump", limits=EAGER) as devices:
+        await restart_until_compacted(devices, 1)
+        names = [place.name for place in devices.here.tasks.places]
+        async with devices.device("pump", documents_dir=None, via=names[:2]) as pump:
+            with pytest.raises(errors.TimedOut, match="a device must reach 3 members"):
+                await pump.doc("reported/pump").synced(2 * FOLLOW_MS)
+        async with devices.device("pump", documents_dir=None, via=names[:3]) as pump:
+            doc = pump.doc("reported/pump")
+            await doc.synced()
+            assert doc.view() == {"reports": RUNS_PER_IMAGE}
+
+
+@pytest.mark.slow
 async def test_a_silent_member_holds_up_only_the_first_compaction(tmp_path: Path) -> None:
     async with fleet(tmp_path, "pump", limits=EAGER) as devices:
         await restart_until_compacted(devices, 1)

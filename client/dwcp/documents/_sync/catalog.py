@@ -122,6 +122,11 @@ class DeviceCatalog:
         """See `Catalog`."""
         return _decode_settings(await self._ask("", Known(), timeout_ms)).rules
 
+    @property
+    def is_confirmed(self) -> bool:
+        """True if a quorum has confirmed that we know the current members."""
+        return not self._confirmations.missing
+
     def disconnected(self, member: int) -> None:
         """Note that a member's connection has ended."""
         self._confirmations.disconnected(member)
@@ -143,7 +148,7 @@ class DeviceCatalog:
             return
         question.contents[member] = answer.content
         contents = list(checker.counted(question.contents).values())
-        if contents.count(answer.content) > checker.faulty_max and not self._confirmations.missing:
+        if contents.count(answer.content) > checker.faulty_max and self.is_confirmed:
             question.agreed.set_result(answer.content)
 
     async def _ask(self, document: str, known: Known, timeout_ms: int) -> bytes:

@@ -424,6 +424,10 @@ class Synchronizer:
         if problem := self._hooks.key_problem():
             return problem
         text = f"{len(self.members.connected())} of {self.members.chosen_count} members connected"
+        is_unconfirmed = isinstance(self._catalog, DeviceCatalog) and not self._catalog.is_confirmed
+        if is_unconfirmed and self.members.connected():
+            quorum = self._hooks.checker.quorum
+            text += f", but a device must reach {quorum} members to fetch a compacted document"
         return "; ".join([text, *self.denials.describe()])
 
     def outbox(self, name: str) -> Outbox:
