@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import subprocess
 import sys
@@ -27,13 +26,6 @@ def place() -> Iterator[layout.Layout]:
         yield layout.Layout(Path(directory))
 
 
-needs_recent_libc = pytest.mark.skipif(
-    not hasattr(os, "pidfd_open"),
-    reason="this Python was built for an old C library, and cannot run the sandbox",
-)
-
-
-@needs_recent_libc
 def test_process_is_known_by_its_start_time() -> None:
     with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as child:
         ticks = processes.start_time(child.pid)

@@ -11,6 +11,7 @@ import signal
 from collections.abc import Iterator
 from pathlib import Path
 
+from support.sandbox.host import pidfd
 from support.sandbox.shell import SandboxError, wait_until
 
 
@@ -118,13 +119,13 @@ def kill(group: str, timeout_s: float = 20.0) -> None:
 def _kill_member(group: str, pid: int) -> None:
     """Kill `pid` if it is in `group`; the descriptor keeps the id from meaning another process."""
     try:
-        descriptor = os.pidfd_open(pid)
+        descriptor = pidfd.open_process(pid)
     except ProcessLookupError:
         return
     try:
         if f"/{group}" in Path(f"/proc/{pid}/cgroup").read_text():
-            signal.pidfd_send_signal(descriptor, signal.SIGKILL)
-    except (ProcessLookupError, FileNotFoundError):
+            pidfd.send_signal(descriptor, signal.SIGKILL)
+    except ProcessLookupError, FileNotFoundError:
         return
     finally:
         os.close(descriptor)

@@ -70,11 +70,6 @@ def missing() -> list[str]:
 
 def ensure() -> None:
     """Install the packages that are missing, and check that it helped."""
-    if not hasattr(os, "pidfd_open"):  # conda-forge builds for an old C library
-        raise SandboxError(
-            "this Python lacks os.pidfd_open, which the sandbox needs: "
-            "remove .venv, and run make with PYTHON=/usr/bin/python3"
-        )
     if wanted := missing():
         install(wanted)
     if absent := missing():

@@ -17,7 +17,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from support.sandbox.host import cgroups
+from support.sandbox.host import cgroups, pidfd
 from support.sandbox.shell import SandboxError, tail, write_file
 
 START_TIME_FIELD = 22  # of /proc/PID/stat, counted from 1: proc(5)
@@ -43,7 +43,7 @@ def start_time(pid: int) -> int | None:
     """When the process `pid` started, in clock ticks after the boot; None when it has ended."""
     try:
         state, ticks = parse_stat(Path(f"/proc/{pid}/stat").read_text())
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return None
     return None if state in "ZX" else ticks
 
@@ -62,13 +62,13 @@ class Started:
     def signal(self, number: signal.Signals, wait_s: float) -> bool:
         """Send a signal to exactly this process. True if it has ended within `wait_s`."""
         try:
-            descriptor = os.pidfd_open(self.pid)
+            descriptor = pidfd.open_process(self.pid)
         except ProcessLookupError:
             return True
         try:
             if not self.alive():
                 return True
-            signal.pidfd_send_signal(descriptor, number)
+            pidfd.send_signal(descriptor, number)
             ended, _, _ = select.select([descriptor], [], [], wait_s)
             return bool(ended)
         except ProcessLookupError:
