@@ -1,6 +1,6 @@
 # One image for the replica (python -m dwcp_replica), the operator (python -m dwcp_operator) and
-# the command line (dwcp). Any base with Python 3.11 or newer and its venv module will do.
-ARG BASE_IMAGE=docker.io/library/python:3.13-slim
+# the command line (dwcp). Any base with Python 3.15 or newer and its venv module will do.
+ARG BASE_IMAGE=docker.io/library/python:3.15-slim
 
 # To build without a network, replace this stage with a directory of downloaded wheels:
 #   --build-context wheels=DIRECTORY --build-arg PIP_NO_INDEX=1 --build-arg PIP_FIND_LINKS=/wheels

@@ -1,14 +1,12 @@
 # `make` alone lists the targets.
 SHELL := /bin/bash
-# Prefer a Python for which every locked library has a wheel. Otherwise take any that is new enough.
-WITH_WHEELS := 3.14 3.13 3.12 3.11
-HAS_WHEELS := -c 'import sys, sysconfig; sys.exit(sysconfig.get_config_var("LDVERSION") not in sys.argv)' $(WITH_WHEELS) 2>/dev/null
-IS_NEW_ENOUGH := -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null
-first_python = $(shell for python in python3 python3.{19..11}; do $$python $(1) && echo $$python && break; done)
-PYTHON ?= $(or $(call first_python,$(HAS_WHEELS)),$(call first_python,$(IS_NEW_ENOUGH)),python3)
+IS_NEW_ENOUGH := -c 'import sys; sys.exit(sys.version_info < (3, 15))' 2>/dev/null
+# The locked libraries have wheels for 3.15, but maybe not for a newer Python.
+PYTHON ?= $(or $(shell for python in python3.15 python3; do $$python $(IS_NEW_ENOUGH) && echo $$python && break; done),python3)
+CHECK_PYTHON = $(PYTHON) $(IS_NEW_ENOUGH) || { echo "DWCP needs Python 3.15 or newer. Install it, or name it: make PYTHON=/path/to/python3"; exit 1; }
 BIN := .venv/bin
 PIP := $(BIN)/pip --quiet --disable-pip-version-check
-LOCK := $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-header --upgrade
+LOCK := $(BIN)/uv pip compile --quiet --universal --python-version 3.15 --generate-hashes --no-header --upgrade
 # Many tests wait for timers, so one extra worker keeps the cores busy. Each imports all tests.
 WORKERS = $(shell expr $$(nproc 2>/dev/null || getconf _NPROCESSORS_ONLN) + 1)
 export PYTHONUTF8 := 1
@@ -25,16 +23,18 @@ setup-dev: .venv/.installed-dev ## like setup, plus the test tools
 
 # The target is pip, because a .venv from `uv venv` lacks it.
 .venv/bin/pip: | venv-is-ours
-	@$(PYTHON) $(IS_NEW_ENOUGH) || { echo "DWCP needs Python 3.11 or newer. Install it, or name it: make PYTHON=/path/to/python3 setup"; exit 1; }
+	@$(CHECK_PYTHON)
 	@if [ -e .venv/bin/python ]; then .venv/bin/python -m ensurepip --default-pip >/dev/null; \
 		else $(PYTHON) -m venv .venv || { rm -f .venv/bin/python*; false; }; fi || \
-		{ echo "cannot set up .venv. On Debian and Ubuntu, run: apt-get install python3-venv"; exit 1; }
+		{ echo "cannot set up .venv. If Python came from apt, run: apt-get install python3.15-venv"; exit 1; }
 
 # A .venv has absolute paths. In a copy of the checkout, it would run the original's code.
 .PHONY: venv-is-ours
 venv-is-ours:
 	@[ ! -e .venv/.checkout ] || [ "$$(cat .venv/.checkout)" -ef . ] || \
 		{ echo ".venv was set up for another folder. Run: rm -r .venv"; exit 1; }
+	@[ ! -e $(BIN)/python ] || $(BIN)/python $(IS_NEW_ENOUGH) || \
+		{ echo ".venv has a Python older than 3.15. Run: rm -r .venv"; exit 1; }
 
 # site-packages is listed to bring back the locked versions after `uv run` has installed others.
 INSTALL_INPUTS := .venv/bin/pip tools/requirements-build.txt pyproject.toml tests/packages/pyproject.toml
@@ -76,9 +76,11 @@ kube-down: setup ## remove everything that kube-demo started
 .PHONY: deploy undeploy
 # IMAGE counts only as an argument. In the environment, it may name another project's image.
 deploy: ## install the operator in kubectl's current context; a remote cluster needs IMAGE=registry.example/dwcp
+	@$(CHECK_PYTHON)
 	@$(if $(filter environment,$(origin IMAGE)),IMAGE=) $(PYTHON) -m tools.deploy deploy
 
 undeploy: ## remove the operator, and keep all clusters and their data
+	@$(CHECK_PYTHON)
 	@$(PYTHON) -m tools.deploy undeploy
 
 lint: setup-dev ## check the repository: format, types, imports, links and generated files

@@ -29,7 +29,7 @@ from pathlib import Path
 from random import Random
 from statistics import median
 from tempfile import TemporaryDirectory
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import click
 import pycrdt
@@ -48,7 +48,6 @@ from support.client.documents import Cluster, cluster
 from support.crdt.people import GENESIS, Members, signers
 from support.wait import until
 
-T = TypeVar("T")
 PAGE: Final = ROOT / "benchmarks" / "reports" / "document-performance.md"
 BEGIN: Final = "<!-- benchmark:begin -->"
 END: Final = "<!-- benchmark:end -->"
@@ -232,7 +231,7 @@ def new_client(genesis: EpochRecord, key: Ed25519Signer, name: str, text: str) -
     return asyncio.run(run())
 
 
-async def in_new_process(work: Callable[..., T], *arguments: Any) -> T:
+async def in_new_process[T](work: Callable[..., T], *arguments: Any) -> T:
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(["documents"])  # import this module's libraries only once
     with ProcessPoolExecutor(1, context) as pool:

@@ -88,7 +88,7 @@ class Writer:
                 async with Client.from_directory(self._root) as client:
                     while True:
                         await self._write(client)
-            except (DWCPError, OSError):
+            except DWCPError, OSError:
                 self.errors += 1
                 await asyncio.sleep(1)
 
@@ -317,7 +317,7 @@ def main(case: str, directory: Path, scale: float, *, write: bool) -> None:
     if write:
         save(case, (), figures, keys=data.keys, value_bytes=data.value_bytes)
     shutil.rmtree(directory)
-    if not all(map(is_within_limits, TASKS, figures)):
+    if not all(map(is_within_limits, TASKS, figures, strict=True)):
         raise click.ClickException("a task paused the writer, or needed too much memory")
 
 

@@ -1,7 +1,7 @@
 """`make deploy` and `make undeploy`: install the operator from this checkout, or remove it.
 
 The settings are variables of make, which passes them in the environment (docs/how-to/install.md).
-This module runs without .venv, so it uses only the standard library of Python 3.9, as on macOS.
+This module runs without .venv, so it uses only the standard library.
 """
 
 from __future__ import annotations
@@ -362,7 +362,7 @@ def _ask(*command: str) -> str | None:
     """The output of a short command, or None if it fails."""
     try:
         result = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)  # noqa: S603
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return None
     return result.stdout.strip()
 

@@ -18,11 +18,11 @@ from urllib.parse import quote
 import yaml
 
 from tools.commands import ROOT, run
-from tools.image import build_image
+from tools.image import Package, build_image
 from tools.manifest import manifest
 from tools.olm import write_bundle
 
-PROGRAMS: Final = ("helm", "buildah", "mmdebstrap")
+PROGRAMS: Final = ("helm", "buildah", "mmdebstrap", "micromamba")
 CHARTS: Final = sorted(path.parent for path in ROOT.glob("charts/*/Chart.yaml"))
 
 
@@ -49,9 +49,9 @@ def release_notes(changelog: str, version: str) -> str:
     return f"# DWCP {title}\n\n{text}\n"
 
 
-def bill_of_materials(version: str, debian: Iterable[tuple[str, str]] = ()) -> dict[str, object]:
+def bill_of_materials(version: str, base: Iterable[Package] = ()) -> dict[str, object]:
     """List the packages of Python, of the console and of the image, in CycloneDX format."""
-    packages = [*_dependencies(), *(("deb/debian", *package) for package in debian)]
+    packages = [*_dependencies(), *base]
     return {
         "bomFormat": "CycloneDX",
         "specVersion": "1.6",
@@ -69,7 +69,7 @@ def bill_of_materials(version: str, debian: Iterable[tuple[str, str]] = ()) -> d
     }
 
 
-def _dependencies() -> Iterator[tuple[str, str, str]]:
+def _dependencies() -> Iterator[Package]:
     locked = (ROOT / "tools/requirements.txt").read_text()
     for name, version in re.findall(r"^([\w.-]+)(?:\[.*\])?==(\S+)", locked, re.MULTILINE):
         yield "pypi", name, version
@@ -115,9 +115,9 @@ def main() -> None:
         write_bundle(Path(temporary) / "bundle", options.image)
         shutil.make_archive(f"{folder}/dwcp-olm-bundle-{version}", "gztar", temporary, "bundle")
         print("building the image for amd64 and arm64; this takes a few minutes", flush=True)
-        debian = build_image(wheel, version, folder / f"dwcp-image-{version}.oci.tar")
+        base = build_image(wheel, version, folder / f"dwcp-image-{version}.oci.tar")
         shutil.copy(ROOT / "tools/requirements.txt", folder)
-        materials = json.dumps(bill_of_materials(version, debian), indent=2)
+        materials = json.dumps(bill_of_materials(version, base), indent=2)
         (folder / f"dwcp-{version}.cdx.json").write_text(materials + "\n")
         (folder / "RELEASE_NOTES.md").write_text(notes)
         write_checksums(folder)

@@ -137,23 +137,6 @@ jobs:
           path: build/test-results
           if-no-files-found: ignore
 
-  python:
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.12", "3.13", "3.14", "3.15"]
-    runs-on: ubuntu-24.04
-    timeout-minutes: 20
-    steps:
-      - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8 # v5.0.0
-        with:
-          persist-credentials: false
-      - uses: actions/setup-python@e797f83bcb11b83ae66e0230d6156d7c80228e7c # v6.0.0
-        with:
-          python-version: ${{ matrix.python }}
-      # Without PYTHON, make could prefer the runner's own Python.
-      - run: make PYTHON=python${{ matrix.python }} demo test test-thorough
-
   macos:
     runs-on: macos-15
     timeout-minutes: 30
@@ -163,7 +146,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@e797f83bcb11b83ae66e0230d6156d7c80228e7c # v6.0.0
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       - run: make demo test test-thorough
 
   windows-client:
@@ -175,7 +158,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@e797f83bcb11b83ae66e0230d6156d7c80228e7c # v6.0.0
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       - run: pip install . pytest
       - run: pytest --noconftest -c tests/client/standalone.ini tests/runtime/test_system.py
 
@@ -187,6 +170,9 @@ jobs:
       - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8 # v5.0.0
         with:
           persist-credentials: false
+      - uses: actions/setup-python@e797f83bcb11b83ae66e0230d6156d7c80228e7c # v6.0.0
+        with:
+          python-version: "3.15"
       - run: kind create cluster --wait 2m
       - run: make deploy
       - run: kubectl apply -f examples/quickstart.yaml

@@ -15,7 +15,7 @@ from contextlib import ExitStack, closing, contextmanager
 from dataclasses import asdict, replace
 from itertools import product
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import grpc
 
@@ -42,7 +42,6 @@ RATES: Final = {"python": (DATACENTER, ETCD), "cometbft": (INTERNET, COMET)}
 LOCAL_PARTS: Final = (*GROUPS, *RATES)
 REGIONS: Final = "regions"
 PARTS: Final = (*LOCAL_PARTS, REGIONS)
-T = TypeVar("T")
 
 
 async def start(
@@ -75,7 +74,7 @@ def running(
         yield systems
 
 
-def interleaved(systems: Sequence[T], rounds: int) -> Iterator[Sequence[T]]:
+def interleaved[T](systems: Sequence[T], rounds: int) -> Iterator[Sequence[T]]:
     """The order of the systems in each round. It is reversed in every other one."""
     return (systems[::-1] if number % 2 else systems for number in range(rounds))
 

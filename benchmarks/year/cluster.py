@@ -9,7 +9,7 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import grpc
 import psutil
@@ -29,7 +29,6 @@ MOMENT_S: Final = 5
 RETRY_S: Final = 0.2
 PATIENCE_S: Final = 180
 """After this time, somebody would have to help."""
-T = TypeVar("T")
 
 
 def manifest() -> dict[str, Any]:
@@ -68,7 +67,7 @@ class Findings:
         if not is_right:
             self.note(problem)
 
-    async def call(self, caller: str, attempt: Callable[[], Awaitable[T]]) -> T:
+    async def call[T](self, caller: str, attempt: Callable[[], Awaitable[T]]) -> T:
         """Repeat a call until it succeeds, as a program would. Note if that takes too long."""
         began_s = time.monotonic()
         reason = "no error"

@@ -24,9 +24,7 @@ from typing import (
     Any,
     Concatenate,
     Literal,
-    ParamSpec,
     Self,
-    TypeVar,
     cast,
     overload,
 )
@@ -59,8 +57,6 @@ from dwcp_protocol.crdt import Document, Transaction
 from dwcp_protocol.messages.operations import KeyValue
 from dwcp_protocol.messages.records import EpochRecord
 
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
 _OPEN: set[SyncClient] = set()
 
 
@@ -179,12 +175,12 @@ class SyncMirror(Twin, of=Mirror):
         self._started.pop(os.getpid(), None)
 
 
-def _reading(method: Callable[Concatenate[Any, _P], _T]) -> Callable[Concatenate[Any, _P], _T]:
+def _reading[**P, T](method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
     """Like `plain`, for a method that uses a document's content."""
     forward = plain(method)
 
     @like(method)
-    def call(self: SyncDoc, /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+    def call(self: SyncDoc, /, *args: P.args, **kwargs: P.kwargs) -> T:
         with self._using():
             return forward(self, *args, **kwargs)
 
@@ -262,9 +258,9 @@ def _reset_clients(genesis: EpochRecord) -> None:
             drivers.reset()
 
 
-def _creating(create: Callable[_P, Client]) -> Callable[Concatenate[Any, _P], SyncClient]:
+def _creating[**P](create: Callable[P, Client]) -> Callable[Concatenate[Any, P], SyncClient]:
     @like(getattr(create, "__func__"))  # noqa: B009 - type checkers see no bound method here
-    def created(cls: type[SyncClient], /, *args: _P.args, **kwargs: _P.kwargs) -> SyncClient:
+    def created(cls: type[SyncClient], /, *args: P.args, **kwargs: P.kwargs) -> SyncClient:
         inner = create(*args, **kwargs)
         thread = LoopThread(cast("int", kwargs.get("deadline_ms", DEADLINE_MS)))
         client = cls(inner, thread, lambda: inner)

@@ -279,7 +279,7 @@ class OpenDocuments:
             doc = client.doc(name)
             try:
                 await doc.synced(self._sync_ms)
-            except (errors.TimedOut, errors.NotEnoughReplies):
+            except errors.TimedOut, errors.NotEnoughReplies:
                 # A document with some content can be edited now. The rest arrives later.
                 if not doc.heads:
                     raise

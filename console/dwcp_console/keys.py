@@ -223,7 +223,7 @@ async def revoke(backend: Backend, lease: str) -> None:
     """Revoke a lease, which deletes its keys. The user must be allowed to see the lease."""
     try:
         number = int.from_bytes(int(lease, 16).to_bytes(8), signed=True)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise errors.Refused(
             Code.INVALID_ARGUMENT, "a lease's id has 16 hexadecimal digits"
         ) from None

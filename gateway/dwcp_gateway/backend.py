@@ -13,7 +13,7 @@ import hashlib
 from copy import copy
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from dwcp import errors
 from dwcp.client import Client
@@ -50,8 +50,6 @@ TERMS_PER_EPOCH: Final = 1_000_000
 DWCP's own term is reset in each epoch. The reported term must keep growing, because programs such
 as Patroni reject a term that decreases.
 """
-
-_Response = TypeVar("_Response")
 
 
 class Unsupported(Exception):  # noqa: N818 named like the client's errors
@@ -111,9 +109,9 @@ class Backend:
         term = record.epoch * TERMS_PER_EPOCH + min(view, TERMS_PER_EPOCH - 1)
         return member_id_of(record.members[record.primary(view)].identity), term
 
-    async def ask(
-        self, operation: Operation, kind: type[_Response], wait_ms: int = 0
-    ) -> tuple[Header, _Response]:
+    async def ask[Response](
+        self, operation: Operation, kind: type[Response], wait_ms: int = 0
+    ) -> tuple[Header, Response]:
         """Execute one operation, and return a result of type `kind`. Raises errors.DWCPError.
 
         The operation may be delayed by up to `wait_ms`, so that it is batched with others.

@@ -82,7 +82,7 @@ class Health:
         checked = await self.ordered.result()
         return checked.problem is None and "CORRUPT" not in checked.alarms
 
-    async def changes(self) -> AsyncGenerator[bool, None]:
+    async def changes(self) -> AsyncGenerator[bool]:
         """Yield the result of `is_ready` at the start, and again each time it changes.
 
         All subscribers share one polling task.

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 from google.protobuf import json_format
@@ -25,7 +25,6 @@ from dwcp_protocol.messages.codes import Code
 from dwcp_protocol.messages.constants import MAX_TXN_OPERATIONS
 
 Json = dict[str, Any]
-_Message = TypeVar("_Message", bound=Message)
 ITEMS_MAX: Final = 6000
 """The maximum number of fields and list items in a request. Each takes about 10 µs to convert.
 
@@ -115,7 +114,7 @@ class ObjectSplitter:
         self._at = max(self._at, len(rest))
 
 
-def message_of(kind: type[_Message], fields: Json) -> _Message:
+def message_of[MessageT: Message](kind: type[MessageT], fields: Json) -> MessageT:
     """The message that the JSON describes. Raises BadMessageError."""
     if kind is TxnRequest:
         lists = (fields.get(name) for name in ("compare", "success", "failure"))

@@ -22,7 +22,7 @@ import socket
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from heapq import nlargest
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -46,8 +46,6 @@ PATIENCE_TICKS: Final = 5
 """The cluster is lost after this many seconds without a leader. etcd waits about as long."""
 _LOCAL_URL: Final = re.compile(r"//(localhost|127\.[0-9.]+|0\.0\.0\.0|\[::1?\])(:|/|$)")
 _HOST_AND_PORT: Final = re.compile(r"([A-Za-z0-9_.-]+|\[[0-9A-Fa-f:.]+\]):[0-9]{1,5}")
-
-_Answer = TypeVar("_Answer")
 
 
 class Presence:
@@ -180,16 +178,14 @@ class Presence:
         if self.is_lost and self._others:
             raise errors.NotExecuted(TRY_ANOTHER)
 
-    async def while_led(
-        self, answers: AsyncGenerator[_Answer, None]
-    ) -> AsyncGenerator[_Answer, None]:
+    async def while_led[Answer](self, answers: AsyncGenerator[Answer]) -> AsyncGenerator[Answer]:
         """Yield a stream's answers. Raise etcd's "no leader" error when the cluster is lost."""
         async with aclosing(answers):
             while (answer := await self._next(answers)) is not None:
                 yield answer
                 del answer  # an idle stream must not keep its last answer in memory
 
-    async def _next(self, answers: AsyncGenerator[_Answer, None]) -> _Answer | None:
+    async def _next[Answer](self, answers: AsyncGenerator[Answer]) -> Answer | None:
         self.require_leader()
         waiting = asyncio.timeout(None)
         self._streams.add(waiting)

@@ -81,8 +81,9 @@ async def wake(
     # removed, so wake the previous owner too.
     previous_owner = memo.get("owner")
     memo.owner = ownership.owner_of(event["object"])
-    for owner in {previous_owner, memo.owner} - {None}:
-        memo.operator.loops.notice(owner, owned.get(owner, ()))
+    for owner in {previous_owner, memo.owner}:
+        if owner is not None:
+            memo.operator.loops.notice(owner, owned.get(owner, ()))
 
 
 # --- probes and clean-up -------------------------------------------------------------------------

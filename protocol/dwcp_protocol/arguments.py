@@ -12,16 +12,15 @@ from collections import abc
 from collections.abc import Callable
 from functools import cache, wraps
 from types import NoneType, UnionType
-from typing import Annotated, Any, Final, Literal, Protocol, TypeVar, Union, get_args, get_origin
+from typing import Annotated, Any, Final, Literal, Protocol, Union, get_args, get_origin
 
-_Class = TypeVar("_Class", bound=type)
 _ALSO: Final[dict[type, tuple[type, ...]]] = {bytes: (bytearray, memoryview), float: (int,)}
 """Extra types to accept. For example, a parameter of type `float` also accepts an `int`."""
 _PROTOCOL: Final[object] = Protocol
 _COLLECTIONS: Final = (abc.Sequence, abc.Collection, list, tuple, set, frozenset)
 
 
-def checked(cls: _Class) -> _Class:
+def checked[Class: type](cls: Class) -> Class:
     """Check the arguments of a class's constructor and public methods at every call.
 
     The annotations are evaluated, so their types must not be imported under `if TYPE_CHECKING`.

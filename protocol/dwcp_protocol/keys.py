@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from operator import attrgetter
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec import Struct, structs
 
@@ -31,7 +31,6 @@ from dwcp_protocol.messages.rights import (
     ClientRights,
 )
 
-_T = TypeVar("_T")
 _TEXTS: Final = frozenset({"key", "value", "range_end"})
 _PARTS: Final = frozenset({"compare", "success", "failure"})
 _SORT_KEYS: Final[dict[str, Callable[[KeyValue], Any]]] = {
@@ -217,7 +216,7 @@ def range_to_delete(
     return key_range(key, range_end, prefix)
 
 
-def with_bytes(message: _T, depth: int = 0) -> _T:
+def with_bytes[T](message: T, depth: int = 0) -> T:
     """Return an etcd request with all its string keys and values converted to bytes."""
     # Leave invalid requests unchanged. The client refuses them later, before sending.
     if not isinstance(message, Struct) or depth > MAX_TXN_DEPTH:

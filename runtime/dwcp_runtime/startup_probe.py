@@ -37,7 +37,7 @@ def wait(url: str, wait_s: float = WAIT_S_MAX, silence_s: float = SILENCE_S_MAX)
             if _is_ready(url):
                 return True
             heard_s = time.monotonic()
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             if time.monotonic() - heard_s >= silence_s and not url.startswith("tcp:"):
                 return False
         time.sleep(POLL_S)

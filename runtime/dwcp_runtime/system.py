@@ -251,7 +251,7 @@ def ephemeral_start() -> int:
     """The lowest port that the kernel may assign to an outgoing connection."""
     try:
         return int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_bytes().split()[0])
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return _EPHEMERAL_DEFAULT
 
 

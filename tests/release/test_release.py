@@ -47,7 +47,7 @@ def test_the_notes_are_the_newest_section() -> None:
 
 
 def test_the_bill_of_materials_lists_what_users_run() -> None:
-    materials = release.bill_of_materials("1", [("tar", "1.35+dfsg")])
+    materials = release.bill_of_materials("1", [("deb/debian", "tar", "1.35+dfsg")])
     urls = {component["name"]: component["purl"] for component in materials["components"]}
     assert urls["tar"] == "pkg:deb/debian/tar@1.35%2Bdfsg"
     requirements = (release.ROOT / "tools/requirements.txt").read_text()

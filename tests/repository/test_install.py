@@ -1,9 +1,8 @@
-"""`make` chooses a Python that has wheels, and names the libraries that it must compile."""
+"""`make` chooses Python 3.15, refuses an older one, and needs no compiler."""
 
 from __future__ import annotations
 
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -16,8 +15,7 @@ from support.repository import ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
-NEWEST = "3.15"
-(PREFERRED,) = re.findall(r"(?m)^WITH_WHEELS := (.*)", (ROOT / "Makefile").read_text())
+OLDER = "python=3.14"
 
 
 @pytest.fixture
@@ -36,26 +34,32 @@ def make(checkout: Path, *arguments: str, **variables: str) -> subprocess.Comple
     )
 
 
-@pytest.mark.parametrize("version", PREFERRED.split())
-def test_the_preferred_pythons_have_all_wheels(version: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("machine", ["x86_64", "aarch64"])
+def test_all_locked_libraries_have_wheels(machine: str, tmp_path: Path) -> None:
     command = [sys.executable, "-m", "uv", "pip", "install", "--system-certs", "--dry-run"]
-    command += ["--only-binary=:all:", f"--python-version={version}", f"--target={tmp_path}"]
+    command += ["--only-binary=:all:", "--python-version=3.15", f"--target={tmp_path}"]
+    command.append(f"--python-platform={machine}-manylinux_2_36")
     command.append("--no-binary=yattag")  # pure Python, and only for `make mutants`
     for lock in sorted(ROOT.glob("tools/requirements*.txt")):
         subprocess.run([*command, "-r", lock], check=True)
 
 
-def test_a_python_without_wheels_is_the_last_choice(checkout: Path, tmp_path: Path) -> None:
-    (tmp_path / "python3").symlink_to(conda_with(f"python={NEWEST}") / "python")
-    assert "python3 -m venv" in make(checkout, "--dry-run", "setup", PATH=str(tmp_path)).stdout
-    (tmp_path / "python3.13").symlink_to(conda_with("python=3.13") / "python")
-    assert "python3.13 -m venv" in make(checkout, "--dry-run", "setup", PATH=str(tmp_path)).stdout
+def test_an_older_default_python_is_passed_over(checkout: Path, tmp_path: Path) -> None:
+    (tmp_path / "python3").symlink_to(conda_with(OLDER) / "python")
+    (tmp_path / "python3.15").symlink_to(Path(sys.executable).resolve())
+    assert "python3.15 -m venv" in make(checkout, "--dry-run", "setup", PATH=str(tmp_path)).stdout
 
 
-def test_the_newest_python_runs_the_demo_and_loads_all_tests(checkout: Path) -> None:
-    python = conda_with(f"python={NEWEST}") / "python"
-    done = make(checkout, f"PYTHON={python}", "demo", "setup-dev")
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert f"found no wheel of lmdb for Python {NEWEST}" in done.stderr
-    done = make(checkout, "test", PYTEST_ADDOPTS="--collect-only")
-    assert done.returncode == 0, done.stdout + done.stderr
+@pytest.mark.parametrize("target", ["demo", "deploy", "undeploy"])
+def test_an_older_python_is_refused_with_advice(checkout: Path, target: str) -> None:
+    done = make(checkout, f"PYTHON={conda_with(OLDER) / 'python'}", target)
+    assert done.returncode != 0
+    assert "DWCP needs Python 3.15 or newer" in done.stdout
+    assert not (checkout / ".venv").exists()
+
+
+def test_the_environment_of_an_older_python_is_refused_with_advice(checkout: Path) -> None:
+    subprocess.run([conda_with(OLDER) / "python", "-m", "venv", checkout / ".venv"], check=True)
+    done = make(checkout, "demo")
+    assert done.returncode != 0
+    assert "older than 3.15. Run: rm -r .venv" in done.stdout

@@ -60,7 +60,7 @@ def interrupted_after(timeout_s: float | None, outcome: Callable[[], str]) -> It
         finally:
             timer.cancel()
             timer.join()
-    except (KeyboardInterrupt, click.Abort):  # a prompt turns the former into the latter
+    except KeyboardInterrupt, click.Abort:  # a prompt turns the former into the latter
         if not has_expired:
             raise
         fail(EXIT_REFUSED, f"timed out after {timeout_s:g} s. {outcome()}")

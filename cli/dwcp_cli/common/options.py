@@ -8,14 +8,12 @@ import re
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import click
 
 from dwcp_cli.common.copies import refuse_copy
 from dwcp_runtime.text.durations import NUMBER, UNITS_MS, parse_ms
-
-Command = TypeVar("Command", bound=Callable[..., Any])
 
 EXISTING_FILE: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
 _NEGATIVE_NUMBER: Final = re.compile(r"-(\d+(\.\d*)?|\.\d+)([eE][-+]?\d+)?")
@@ -100,7 +98,7 @@ class Duration(click.ParamType[float]):
         return int(amount) if self._whole else amount
 
 
-def timeout_option(
+def timeout_option[Command: Callable[..., Any]](
     default_s: float | None, text: str, *, min_s: float = 0.1, max_s: float | None = None
 ) -> Callable[[Command], Command]:
     """The option `--timeout DURATION`, with this help text.
@@ -119,7 +117,9 @@ def timeout_option(
     )
 
 
-def stacked(*options: Callable[[Any], Any]) -> Callable[[Command], Command]:
+def stacked[Command: Callable[..., Any]](
+    *options: Callable[[Any], Any],
+) -> Callable[[Command], Command]:
     """Combine several options into one decorator. The help lists them in the given order."""
 
     def add(command: Command) -> Command:
@@ -172,7 +172,8 @@ class WithSubcommands(click.Group):
     """A command with optional subcommands. Its own function runs only without a subcommand."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        super().__init__(*args, **kwargs | {"invoke_without_command": True})
+        kwargs["invoke_without_command"] = True
+        super().__init__(*args, **kwargs)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse the options, and note the subcommand's name."""

@@ -122,7 +122,7 @@ def load_trusted(
 def _genesis_hash_in(data_dir: Path) -> bytes | None:
     try:
         return decode_genesis((data_dir / GENESIS_FILE).read_bytes()).record.hash()
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return None
 
 

@@ -294,7 +294,7 @@ def watch(
             await _existing(client, name, min(timeout_s, SYNC_S_MAX))
         except LookupError as error:
             warn(f"{error} Waiting for its first edit.")
-        except (errors.TimedOut, errors.NotEnoughReplies):
+        except errors.TimedOut, errors.NotEnoughReplies:
             warn("too few members have answered so far: the first versions may be old")
         async for change in client.doc(name).changes():
             yield change.view

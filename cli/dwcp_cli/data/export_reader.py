@@ -205,7 +205,7 @@ class _JsonStream:
         self._read_ahead()
         try:
             value, self._position = self._decoder.raw_decode(self._text, self._position)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise self.error("a JSON value is invalid, cut off or too large") from None
         return value
 

@@ -17,7 +17,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterat
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 import click
 
@@ -43,9 +43,6 @@ EXIT_HELP: Final = (
 MAY_BE_EXECUTED: Final = "The request may have been executed: read the key before you repeat it."
 RECEIPT_RESERVE_BYTES: Final = 64 * 1024
 
-_T = TypeVar("_T")
-_Written = TypeVar("_Written", bound=PutResult | DeleteResult | TxnResult | Header)
-
 
 class Remote(Protocol):
     """A cluster that is not on this machine."""
@@ -53,7 +50,7 @@ class Remote(Protocol):
     def client_files(self) -> ClientFiles:
         """Read a client's signing key and the cluster's epoch records. Raises BadCluster."""
 
-    def run(self, work: Coroutine[Any, Any, _T]) -> _T:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Like asyncio.run, on a loop that can reach the members."""
 
 
@@ -235,12 +232,12 @@ def interval(key: str, *, prefix: bool) -> tuple[bytes, bytes]:
     return data or b"\0", prefix_end(data)
 
 
-def write(
-    call: Callable[..., Coroutine[Any, Any, _Written]],
+def write[Written: PutResult | DeleteResult | TxnResult | Header](
+    call: Callable[..., Coroutine[Any, Any, Written]],
     source: Source,
     timeout_s: float,
     receipt: Path | None,
-) -> _Written:
+) -> Written:
     """Send a write request, and save its receipt in the file `receipt`, if given.
 
     If the file cannot be created, the request is not sent.
@@ -268,12 +265,12 @@ def write(
     return result
 
 
-def with_client(
-    source: Source, timeout_s: float, run: Callable[[Client], Coroutine[Any, Any, _T]]
-) -> _T:
+def with_client[T](
+    source: Source, timeout_s: float, run: Callable[[Client], Coroutine[Any, Any, T]]
+) -> T:
     """Run one operation, and warn about false answers. Turn errors into exit codes."""
 
-    async def session(files: ClientFiles) -> _T:
+    async def session(files: ClientFiles) -> T:
         client = client_of(files, deadline_ms=max(1, int(timeout_s * 1000)), short_lived=True)
         async with client:
             try:

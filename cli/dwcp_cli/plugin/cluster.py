@@ -16,7 +16,7 @@ import shlex
 from collections.abc import Callable, Coroutine
 from contextlib import closing
 from functools import wraps
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -30,8 +30,6 @@ if TYPE_CHECKING:
     from dwcp_cli.plugin.port_forward import PortForward
     from dwcp_runtime.files.client_directory import ClientFiles
     from dwcp_runtime.identity import Ed25519Signer
-
-_T = TypeVar("_T")
 
 
 def _remember(context: click.Context, option: click.Parameter, value: str | None) -> None:
@@ -245,7 +243,7 @@ class KubeCluster:
         for forward in self._forwards.values():
             forward.close()
 
-    def run(self, work: Coroutine[Any, Any, _T]) -> _T:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Like asyncio.run, on a loop that reaches the members through forwarded ports.
 
         Only the address changes. Clients still verify each member's TLS certificate as usual.
@@ -264,7 +262,7 @@ class KubeCluster:
         try:
             with asyncio.Runner(loop_factory=Loop) as runner:
                 return runner.run(work)
-        except (errors.TimedOut, errors.NotEnoughReplies):
+        except errors.TimedOut, errors.NotEnoughReplies:
             for (pod, _), forward in self._forwards.items():
                 if forward.problem:
                     warn(f"cannot forward a port to {pod}: {cell_text(forward.problem)}")

@@ -60,7 +60,7 @@ def refusal(status: int, body: bytes) -> KubeError:
     """Convert the API server's error response to a KubeError, and keep the server's message."""
     try:
         message = str(json.loads(body)["message"])
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         message = body.decode(errors="replace").strip()
     if status >= 500:
         return KubeError(EXIT_NO_ANSWER, f"the request to Kubernetes failed: {message}", status)

@@ -19,7 +19,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import click
 
@@ -29,7 +29,6 @@ from dwcp_cli.common.options import (
     EXISTING_FILE,
     TLS_CLIENT_AUTHORITY,
     TLS_OPTIONS,
-    Command,
     WithSubcommands,
     data_option,
     stacked,
@@ -43,8 +42,6 @@ from dwcp_runtime.logs.json_log import ensure_logging
 EXIT_ADDRESS: Final = 4
 PROGRESS_S: Final = 1.0
 PROGRESS_WITHOUT_TERMINAL_S: Final = 10.0
-
-_Result = TypeVar("_Result")
 
 
 _address = partial(click.option, type=HostPort(), show_default=True)
@@ -61,7 +58,9 @@ def _login(user: str | None) -> tuple[str, str] | None:
     return name, password
 
 
-def _endpoint_options(prefix: str, which: str) -> Callable[[Command], Command]:
+def _endpoint_options[Command: Callable[..., Any]](
+    prefix: str, which: str
+) -> Callable[[Command], Command]:
     """TLS and login options for one side."""
     file = partial(click.option, type=EXISTING_FILE)
     return stacked(
@@ -277,7 +276,7 @@ def _comparing() -> Iterator[None]:
         yield
 
 
-def _run(work: Coroutine[Any, Any, _Result], sides: Sides) -> _Result:
+def _run[Result](work: Coroutine[Any, Any, Result], sides: Sides) -> Result:
     """Run a migration, and turn its errors into exit codes."""
     from dwcp import errors
     from dwcp_gateway.migrate.stores import BadTlsFilesError, MigrationError

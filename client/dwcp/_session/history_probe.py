@@ -59,7 +59,7 @@ class HistoryProbe:
             self._is_due.clear()
             try:
                 await self._read()
-            except (errors.Refused, errors.HistoryWentBack):
+            except errors.Refused, errors.HistoryWentBack:
                 # The members have answered, so no retry is needed. Even a refusal carries a
                 # revision, and the client has checked that revision for lost history.
                 continue

@@ -25,7 +25,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
 from math import inf
-from typing import Final, TypeVar, get_args
+from typing import Final, get_args
 
 import msgspec
 from msgspec import Struct
@@ -90,7 +90,6 @@ _RENEWING: Final = {LeaseKeepAliveRequest, LeaseTimeToLiveRequest}
 _VITAL: Final = {*_RENEWING, AccountsGetRequest, StatusRequest}
 """Lease renewals, health checks, and the reads that a gateway needs to authorize a renewal."""
 _KINDS: Final = frozenset(get_args(Operation))
-_T = TypeVar("_T")
 _decode_operations: Callable[[bytes], tuple[Operation, ...]] = decoder_of(tuple[Operation, ...])
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -562,7 +561,7 @@ def group_of(ticket: int, operations: Sequence[Operation], timeout_ms: int = 0) 
     return Group(ticket, decoded, encoded, size_bytes, (), timeout_ms)
 
 
-def checked_value(value: object, decode: Callable[[bytes], _T]) -> _T:
+def checked_value[T](value: object, decode: Callable[[bytes], T]) -> T:
     """Check a value by encoding and decoding it, and return the decoded value.
 
     Raises TypeError for a wrong type, and Refused for an invalid value.

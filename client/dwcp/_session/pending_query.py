@@ -11,7 +11,7 @@ There are three kinds of query: "fast" (linearizable), "serializable" (possibly 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Literal, TypeVar
+from typing import Literal
 
 from msgspec import Struct, field
 from msgspec.structs import replace
@@ -34,8 +34,6 @@ from dwcp_protocol.messages.query import Query, QueryReply, decode_query_body
 ReadKind = Literal["fast", "serializable", "page"]
 Content = tuple[int, bytes]
 """The parts on which replies must agree: the revision, and the hash of the results."""
-
-_Read = TypeVar("_Read")
 
 
 class Copy(Struct, frozen=True):
@@ -218,7 +216,7 @@ class PendingQuery(Struct, kw_only=True):
         return set(map(type, results)) <= {RangeResponse, TxnResponse, PageResponse}
 
 
-def at_revision(read: _Read, revision: int) -> _Read:
+def at_revision[Read](read: Read, revision: int) -> Read:
     """Return a copy of the operation that reads its keys at `revision`.
 
     Comparisons and other kinds of reads stay unchanged, because they cannot use a past revision.

@@ -42,7 +42,7 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict
 from collections.abc import Iterable, Sequence
-from typing import Final, Literal, TypeVar
+from typing import Final, Literal
 
 import msgspec
 from msgspec import Struct
@@ -93,7 +93,6 @@ RefusedReason = Literal[
     "unproven",
 ]
 
-_T = TypeVar("_T")
 _ANSWERS: Final = (Reply, Committed)
 _MAY_DIFFER: Final = (Dropped, EnvelopeFailure, CommandResult)
 """The results that one honest member may send while another does not. See `contradict`."""
@@ -247,7 +246,7 @@ class ReplyChecker:
             self.enter(self.records.current)
         return fault
 
-    def counted(self, by_member: dict[int, _T]) -> dict[int, _T]:
+    def counted[T](self, by_member: dict[int, T]) -> dict[int, T]:
         """Return only the items of `by_member` that belong to current members."""
         if by_member.keys() <= self.members:
             return by_member

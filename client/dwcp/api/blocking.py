@@ -25,7 +25,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from functools import partial, wraps
-from typing import Any, ClassVar, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast
+from typing import Any, ClassVar, Concatenate, Final, Self, cast
 from weakref import WeakSet
 
 from dwcp import errors
@@ -46,8 +46,6 @@ BUSY_S_MAX: Final = 1.0
 A caller also gives an unresponsive loop this much time beyond the call's timeout.
 """
 
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
 _Jobs = queue.SimpleQueue[Callable[[], object] | None]
 _loops: Final[dict[int, asyncio.AbstractEventLoop]] = {}
 """The background event loop of each process, by process ID."""
@@ -55,7 +53,7 @@ _forks: Final[dict[int, threading.Event]] = {}
 """For each thread that is forking, the event that resumes the loop after the fork."""
 
 
-def _complete(future: Future[_T], function: Callable[[], _T]) -> None:
+def _complete[T](future: Future[T], function: Callable[[], T]) -> None:
     try:
         future.set_result(function())
     except Exception as error:  # noqa: BLE001 - raised in the thread that waits
@@ -141,7 +139,7 @@ class LoopThread:
         self._check_is_free()
         self._is_stopped = True
 
-    def run(self, function: Callable[..., Awaitable[_T]], /, *args: Any, **kwargs: Any) -> _T:
+    def run[T](self, function: Callable[..., Awaitable[T]], /, *args: Any, **kwargs: Any) -> T:
         """Run an async function on the loop. Cancel the function if the caller is interrupted.
 
         If an argument is a callback, that callback runs in the caller's thread, where it may block
@@ -167,7 +165,7 @@ class LoopThread:
         def passed(value: Any) -> Any:
             return partial(in_caller, value) if callable(value) else value
 
-        async def awaited() -> _T:
+        async def awaited() -> T:
             with running:
                 named = {name: passed(value) for name, value in kwargs.items()}
                 return await function(*map(passed, args), **named)
@@ -185,14 +183,14 @@ class LoopThread:
                 running.release()
             raise
 
-    def call(self, function: Callable[..., _T], /, *args: Any, **kwargs: Any) -> _T:
+    def call[T](self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
         """Call an ordinary function on the loop, and return the result.
 
         After `stop`, the loop no longer uses this client, so the function is called directly.
         """
         if self._is_stopped or threading.current_thread().name == THREAD_NAME:
             return function(*args, **kwargs)
-        future = Future[_T]()
+        future = Future[T]()
         _loop().call_soon_threadsafe(_complete, future, partial(function, *args, **kwargs))
         return self._wait(future, queue.SimpleQueue(), self.deadline_ms)
 
@@ -210,7 +208,7 @@ class LoopThread:
             self._editor = outer
             lock.release()
 
-    def _wait(self, future: Future[_T], jobs: _Jobs, timeout_ms: float) -> _T:
+    def _wait[T](self, future: Future[T], jobs: _Jobs, timeout_ms: float) -> T:
         """Run the caller's callbacks until the result arrives. Give up if the loop is stuck."""
         future.add_done_callback(lambda _: jobs.put(None))
         # `silent_s` is how long the loop has not responded. We add up our waits instead of reading
@@ -330,42 +328,42 @@ class ContextTwin(Twin):
         LoopThread().run(lambda: self._inner.__aexit__(*error))
 
 
-class IteratorTwin(Twin, Generic[_T]):
+class IteratorTwin[T](Twin):
     """The twin of an asynchronous iterator."""
 
     def __iter__(self) -> Self:
         return self
 
-    def __next__(self) -> _T:
+    def __next__(self) -> T:
         try:
-            return cast("_T", self._thread.run(self._inner.__anext__))
+            return cast("T", self._thread.run(self._inner.__anext__))
         except StopAsyncIteration:
             raise StopIteration from None
 
 
-def blocking(
-    method: Callable[Concatenate[Any, _P], Awaitable[_T]],
-) -> Callable[Concatenate[Any, _P], _T]:
+def blocking[**P, T](
+    method: Callable[Concatenate[Any, P], Awaitable[T]],
+) -> Callable[Concatenate[Any, P], T]:
     """The twin of an `async def` method."""
-    return cast("Callable[Concatenate[Any, _P], _T]", _forwarding(method))
+    return cast("Callable[Concatenate[Any, P], T]", _forwarding(method))
 
 
-def plain(method: Callable[Concatenate[Any, _P], _T]) -> Callable[Concatenate[Any, _P], _T]:
+def plain[**P, T](method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
     """The twin of a method that does not wait."""
-    return cast("Callable[Concatenate[Any, _P], _T]", _forwarding(method))
+    return cast("Callable[Concatenate[Any, P], T]", _forwarding(method))
 
 
-def returning(
-    _twin: type[_T], method: Callable[Concatenate[Any, _P], object]
-) -> Callable[Concatenate[Any, _P], _T]:
+def returning[T, **P](
+    _twin: type[T], method: Callable[Concatenate[Any, P], object]
+) -> Callable[Concatenate[Any, P], T]:
     """The twin of a method that returns an asynchronous object.
 
     `_twin` is the twin class of that object. Only type checkers use this argument.
     """
-    return cast("Callable[Concatenate[Any, _P], _T]", _forwarding(method))
+    return cast("Callable[Concatenate[Any, P], T]", _forwarding(method))
 
 
-def like(method: Callable[..., Any]) -> Callable[[_T], _T]:
+def like[T](method: Callable[..., Any]) -> Callable[[T], T]:
     """Give a function the signature and the documentation of an asynchronous method."""
 
     def decorate(function: Any) -> Any:

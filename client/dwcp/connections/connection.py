@@ -17,7 +17,7 @@ import ssl
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -52,11 +52,9 @@ _decode_hello: Callable[[bytes], ServerHello] = decoder_of(ServerHello)
 Incoming = ReplicaMessage | ReplyHash | SharedReplies | Page | EpochNotice | GatewayNotice
 """What a replica sends over a connection."""
 _decode_message: Callable[[bytes], Any] = decoder_of(Incoming)
-MessageT = TypeVar("MessageT")
-"""The type of the messages that replicas send over a connection."""
 
 
-class Connection(Generic[MessageT]):
+class Connection[MessageT]:
     """Keeps a connection to one replica open. While it is down, `problem` says why.
 
     `on_refusal` is called if the replica does not know this client's public key. It is also called

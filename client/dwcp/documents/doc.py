@@ -326,7 +326,7 @@ class Doc:
             goal += ", and this client's edits are safe"
         try:
             await self._until(lambda: self._is_synced(seen), timeout_ms, goal)
-        except (errors.TimedOut, errors.NotEnoughReplies):
+        except errors.TimedOut, errors.NotEnoughReplies:
             # We wait this long because members refuse a new device until they have caught up.
             if self._synchronizer.is_revoked_device:
                 problem = self._synchronizer.describe_connections()

@@ -136,7 +136,7 @@ class PrefixWatch:
             self._has_new_names.clear()
             try:
                 await self._list()
-            except (errors.TimedOut, errors.NotEnoughReplies, errors.Busy):
+            except errors.TimedOut, errors.NotEnoughReplies, errors.Busy:
                 self._has_new_names.set()
             await asyncio.sleep(LIST_PAUSE_S)
             with suppress(TimeoutError):

@@ -30,7 +30,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequen
 from functools import partial
 from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
 
@@ -101,7 +101,6 @@ if TYPE_CHECKING:  # loaded when a program uses them: most never do
     from dwcp.documents.prefix_watch import DocumentChange
     from dwcp.driver.client_spans import ClientSpans
 
-_Response = TypeVar("_Response")
 _REFUSALS: Final = (BusyReply, Rejected)
 _decode_pull: Final = decoder_of(Pull)
 _WENT_BACK_ADVICE: Final = (
@@ -391,16 +390,16 @@ class Driver:
             progress=progress,
         )
 
-    async def ask(
+    async def ask[Response](
         self,
         operation: Operation,
-        kind: type[_Response],
+        kind: type[Response],
         timeout_ms: int | None = None,
         owner: Owner | None = None,
         wait_ms: int = 0,
         *,
         receipt: bool = False,
-    ) -> tuple[Header, _Response]:
+    ) -> tuple[Header, Response]:
         """Execute one operation. Raises BrokenAnswer if the result is not of type `kind`."""
         answered = await self.execute((operation,), timeout_ms, owner, wait_ms, receipt=receipt)
         (result,) = answered.results

@@ -102,7 +102,7 @@ def _warn_if_outdated(
         return
     try:
         stored = _newest_in(directory, genesis)
-    except (OSError, msgspec.DecodeError):  # a forked worker may lack permission to read
+    except OSError, msgspec.DecodeError:  # a forked worker may lack permission to read
         stored = genesis
     # A member keeps its certificate when its key is rotated, so the client can still reach it.
     certificates = {member.certificate for member in current.members}

@@ -55,7 +55,7 @@ class RecoverySigns:
         self._read_due_s = time.monotonic() + READ_EVERY_S
         try:
             return known_records(self._directory, self._genesis)
-        except (OSError, msgspec.DecodeError):
+        except OSError, msgspec.DecodeError:
             return ()
 
     def check(self, connections: Sequence[Connection[Any]]) -> errors.BadCluster | None:

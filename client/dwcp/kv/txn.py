@@ -8,7 +8,7 @@ These classes only build etcd's requests. The cluster evaluates the conditions.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final, Generic, Literal, NoReturn, TypeVar
+from typing import Any, Final, Literal, NoReturn
 
 from dwcp_protocol.arguments import checked
 from dwcp_protocol.keys import as_bytes, key_range, range_to_delete, with_bytes
@@ -21,7 +21,6 @@ from dwcp_protocol.messages.operations import (
     TxnRequest,
 )
 
-_T = TypeVar("_T")
 _Target = Literal["VERSION", "CREATE", "MOD", "VALUE", "LEASE"]
 _FIELDS: Final = {
     "VERSION": "version",
@@ -59,23 +58,23 @@ class Condition(_Value):
         return f"Condition({self._compare})"
 
 
-class _Field(Generic[_T]):
+class _Field[T]:
     """A field of a key. Comparing it gives a Condition."""
 
     def __init__(self, span: tuple[bytes, bytes], target: _Target) -> None:
         self._span = span
         self._target = target
 
-    def __eq__(self, other: _T) -> Condition:  # type: ignore[override]
+    def __eq__(self, other: T) -> Condition:  # type: ignore[override]
         return self._is("EQUAL", other)
 
-    def __ne__(self, other: _T) -> Condition:  # type: ignore[override]
+    def __ne__(self, other: T) -> Condition:  # type: ignore[override]
         return self._is("NOT_EQUAL", other)
 
-    def __lt__(self, other: _T) -> Condition:
+    def __lt__(self, other: T) -> Condition:
         return self._is("LESS", other)
 
-    def __gt__(self, other: _T) -> Condition:
+    def __gt__(self, other: T) -> Condition:
         return self._is("GREATER", other)
 
     __hash__ = None  # type: ignore[assignment]

@@ -13,7 +13,7 @@ import os
 import socket
 from collections.abc import AsyncIterator
 from types import TracebackType
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 from dwcp import errors
 from dwcp.api.calls import Calls
@@ -32,7 +32,6 @@ from dwcp_protocol.messages.reasons import Reason
 TTL_S: Final = 10
 RETRY_S: Final = 0.1
 
-_Response = TypeVar("_Response")
 _log = logging.getLogger("dwcp")
 
 
@@ -45,7 +44,9 @@ class _RetryingStore:
     def watch(self, *keys: Any, **options: Any) -> Any:
         return driver_of(self._calls).watch(*keys, **options)
 
-    async def ask(self, operation: Operation, kind: type[_Response]) -> tuple[Header, _Response]:
+    async def ask[Response](
+        self, operation: Operation, kind: type[Response]
+    ) -> tuple[Header, Response]:
         while True:
             try:
                 return await driver_of(self._calls).ask(operation, kind)

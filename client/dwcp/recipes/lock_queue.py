@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import suppress
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from dwcp import errors
 from dwcp.driver.subscription import Subscription
@@ -31,13 +31,13 @@ from dwcp_protocol.messages.operations import (
 NO_ANSWER: Final = (errors.TimedOut, errors.Busy, errors.Indeterminate)
 """The temporary errors, after which a request is worth repeating."""
 
-_Response = TypeVar("_Response")
-
 
 class QueueBackend(Protocol):
     """Access to the cluster: a client's driver, or a gateway's backend."""
 
-    async def ask(self, operation: Operation, kind: type[_Response]) -> tuple[Header, _Response]:
+    async def ask[Response](
+        self, operation: Operation, kind: type[Response]
+    ) -> tuple[Header, Response]:
         """Execute one operation."""
         ...
 

@@ -10,7 +10,7 @@ user to a client, whose rights are enforced by the cluster's replicas.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Final, NoReturn, TypeAlias
+from typing import Final, NoReturn
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -237,7 +237,7 @@ class Accounts(Struct, frozen=True):
         return replace(self, revision=self.revision + 1, **fields)
 
 
-Change: TypeAlias = Callable[[Accounts], Accounts]
+type Change = Callable[[Accounts], Accounts]
 
 
 def refuse(text: str, code: int = Code.FAILED_PRECONDITION) -> NoReturn:

@@ -21,7 +21,7 @@ import asyncio
 from collections.abc import Iterator
 from enum import Enum, auto
 from itertools import compress
-from typing import Final, NoReturn, TypeVar
+from typing import Final, NoReturn
 
 from dwcp import errors
 from dwcp.client import Client
@@ -48,8 +48,6 @@ from dwcp_protocol.messages.operations import (
 LISTED_LEASES_MAX: Final = 1000
 """The most leases that a non-root user can list. Checking access costs one read per lease."""
 TOO_MANY_LISTED: Final = f"only root can list more than {LISTED_LEASES_MAX} leases"
-
-_Result = TypeVar("_Result")
 
 
 class Need(Enum):
@@ -167,7 +165,7 @@ class Rights:
         """Refuse an operation that the caller may not send."""
         self.permits_now(operation)
 
-    async def visible(self, result: _Result) -> _Result:
+    async def visible[Result](self, result: Result) -> Result:
         """The part of a result that the caller may see."""
         if not isinstance(result, LeaseLeasesResponse) or await self.is_root():
             return result
@@ -270,7 +268,7 @@ class AccountRights(Rights):
                 self._check(DeleteRangeRequest(key))
         self._check(operation)  # the caller's rights may have changed while we waited
 
-    async def visible(self, result: _Result) -> _Result:
+    async def visible[Result](self, result: Result) -> Result:
         """See Rights."""
         if isinstance(result, LeaseTimeToLiveResponse):
             for key in result.keys:

@@ -18,7 +18,7 @@ import hmac
 from collections import OrderedDict
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec import Struct
 
@@ -27,8 +27,6 @@ from dwcp_gateway.auth.passwords import hash_password, matches
 from dwcp_protocol.limits import FairQueue
 from dwcp_protocol.messages.codes import Code
 from dwcp_runtime.net.addresses import source_of
-
-T = TypeVar("T")
 
 TOKEN_S: Final = 420
 """A token's lifetime. etcd uses five minutes. We add two, because the agreed time is imprecise."""
@@ -138,7 +136,7 @@ class Tokens:
         try:
             name = base64.urlsafe_b64decode(encoded_name.encode()).decode()
             expires_s = int(expires)
-        except (binascii.Error, ValueError):
+        except binascii.Error, ValueError:
             raise errors.Refused(Code.UNAUTHENTICATED, INVALID_TOKEN) from None
         stored = self._stored(name)
         expected = self._token(name, stored, expires_s).encode()
@@ -163,7 +161,7 @@ class Tokens:
         """Stop checking passwords."""
         self._threads.shutdown(wait=False, cancel_futures=True)
 
-    async def _run(self, address: str, work: Callable[..., T], *arguments: str) -> T:
+    async def _run[T](self, address: str, work: Callable[..., T], *arguments: str) -> T:
         """Run `work` in a thread. IP addresses take turns, so one address cannot block the rest."""
         lines = self._waiting.lines
         is_full = address not in lines and len(lines) >= ADDRESSES_MAX

@@ -28,7 +28,7 @@ async def check(health: Health, request: Any) -> Message:
     return _response(is_ready=await health.is_ready())
 
 
-async def watch(health: Health, requests: AsyncIterator[Any]) -> AsyncGenerator[Message, None]:
+async def watch(health: Health, requests: AsyncIterator[Any]) -> AsyncGenerator[Message]:
     """Health.Watch: yields the current status, and then the new status after each change."""
     async for request in requests:
         if request.service:

@@ -450,7 +450,7 @@ def _bytes_max(method: Method) -> int:
     return SMALL_REQUEST_BYTES_MAX if method.name in PUBLIC_METHODS else REQUEST_BYTES_MAX
 
 
-async def _requests(stream: Stream, method: Method, call: _Call) -> AsyncGenerator[Message, None]:
+async def _requests(stream: Stream, method: Method, call: _Call) -> AsyncGenerator[Message]:
     """Yield the client's messages until it ends the stream.
 
     The handler still holds a message while it waits for the next one. So a message counts toward

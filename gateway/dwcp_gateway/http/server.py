@@ -199,7 +199,7 @@ class JsonServer:
 
     def _answers(
         self, request: web.Request, backend: Backend, messages: AsyncIterator[Message]
-    ) -> AsyncGenerator[Message, None]:
+    ) -> AsyncGenerator[Message]:
         handler, _ = self.streams[_PATHS[request.path]]
         answers = handler(backend, messages)
         return self._backends.presence.while_led(answers) if _requires_leader(request) else answers
@@ -291,7 +291,7 @@ def _request_of(request: web.Request, data: bytes) -> Message:
     return message
 
 
-async def _messages(request: web.Request) -> AsyncGenerator[Message, None]:
+async def _messages(request: web.Request) -> AsyncGenerator[Message]:
     """Yield each request in the body as soon as it has arrived. Raises BadMessageError."""
     objects = ObjectSplitter()
     empty = True
@@ -310,7 +310,7 @@ async def _messages(request: web.Request) -> AsyncGenerator[Message, None]:
 
 async def _socket_requests(
     request: web.Request, socket: web.WebSocketResponse
-) -> AsyncGenerator[Message, None]:
+) -> AsyncGenerator[Message]:
     """Yield the requests that arrive on a WebSocket.
 
     Raises BadMessageError for an invalid request, and ConnectionResetError when the socket closes.
@@ -326,7 +326,7 @@ async def _socket_requests(
 
 
 async def _lines(
-    request: web.Request, answers: AsyncGenerator[Message, None], response: web.StreamResponse
+    request: web.Request, answers: AsyncGenerator[Message], response: web.StreamResponse
 ) -> AsyncIterator[bytes]:
     """Yield one JSON line for each answer. An error ends the stream."""
     try:

@@ -213,7 +213,7 @@ class GrpcChannel:
 
     async def stream(
         self, name: str, requests: AsyncIterator[Message], token: str = ""
-    ) -> AsyncGenerator[Any, None]:
+    ) -> AsyncGenerator[Any]:
         """Call a streaming method, and yield its answers. Raises errors.DWCPError."""
         connection = await self._connected()
         method = METHODS[name]

@@ -260,7 +260,7 @@ class Follower:
         except Exception as error:  # noqa: BLE001 raised again where changes are applied
             await waiting.put(error)
 
-    async def _changes(self, start: int) -> AsyncGenerator[pb.WatchResponse, None]:
+    async def _changes(self, start: int) -> AsyncGenerator[pb.WatchResponse]:
         """Yield the leader's changes in order, in whole revisions. Raises errors.DWCPError."""
         create = pb.WatchCreateRequest(
             key=FIRST_KEY,

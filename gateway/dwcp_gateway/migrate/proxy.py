@@ -24,7 +24,7 @@ import logging
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Coroutine
 from contextlib import aclosing, asynccontextmanager, suppress
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 import msgspec
 from google.protobuf.message import Message
@@ -66,7 +66,6 @@ BLOCKING: Final = {"Lock.Lock", "Election.Campaign"}
 LEADER_CHANGED: Final = "etcdserver: request timed out, possibly due to previous leader failure"
 """etcd's error for a request that may have been executed before the leader changed."""
 
-_T = TypeVar("_T")
 _log = logging.getLogger(__name__)
 
 
@@ -167,7 +166,7 @@ class Proxy:
 
     def keep_alive(
         self, requests: AsyncIterator[pb.LeaseKeepAliveRequest], token: str = ""
-    ) -> AsyncGenerator[pb.LeaseKeepAliveResponse, None]:
+    ) -> AsyncGenerator[pb.LeaseKeepAliveResponse]:
         """Lease.LeaseKeepAlive."""
 
         async def renew(request: pb.LeaseKeepAliveRequest) -> Any:
@@ -183,13 +182,13 @@ class Proxy:
 
     def watch(
         self, requests: AsyncIterator[pb.WatchRequest], token: str = ""
-    ) -> AsyncGenerator[pb.WatchResponse, None]:
+    ) -> AsyncGenerator[pb.WatchResponse]:
         """Watch.Watch: continues when the roles change."""
         return watches.watch(self.roles, requests, token)
 
     async def stream(
         self, method: str, requests: AsyncIterator[Message], token: str = ""
-    ) -> AsyncGenerator[Message, None]:
+    ) -> AsyncGenerator[Message]:
         """Forward any other streaming call. The stream ends when the roles change."""
         roles = self.roles
         async with aclosing(roles.leader.stream(method, requests, token)) as answers:
@@ -225,7 +224,7 @@ class Proxy:
                 await follower.reached(revision)
                 if isinstance(answer, pb.LeaseGrantResponse):
                     await follower.leases.ensure(answer.ID)
-        except (TimeoutError, errors.DWCPError):
+        except TimeoutError, errors.DWCPError:
             if not self._follower_is_late:
                 _log.error("etcd isn't keeping up: writes no longer wait for it")
             self._follower_is_late = True
@@ -474,11 +473,11 @@ async def _until_answered(work: Any, store: EtcdApi) -> Any:
         await asyncio.sleep(RETRY_S)
 
 
-async def _next(answers: AsyncIterator[_T]) -> _T | None:
+async def _next[T](answers: AsyncIterator[T]) -> T | None:
     return await anext(answers, None)
 
 
-async def _unless_roles_change(roles: Roles, work: Coroutine[Any, Any, _T]) -> _T:
+async def _unless_roles_change[T](roles: Roles, work: Coroutine[Any, Any, T]) -> T:
     """Run `work` and return its result. Raises errors.Indeterminate if the roles change first."""
     task = asyncio.create_task(work)
     moved = asyncio.create_task(roles.moved.wait())

@@ -76,7 +76,7 @@ async def _call(proxy: Proxy, method: str, caller: Caller, request: Message) -> 
 
 def _stream(
     proxy: Proxy, method: str, caller: Caller, requests: AsyncIterator[Any]
-) -> AsyncGenerator[Message, None]:
+) -> AsyncGenerator[Message]:
     match method:
         case "Watch.Watch":
             return proxy.watch(requests, caller.token)
@@ -145,7 +145,7 @@ async def status(proxy: Proxy) -> MigrationStatus:
     try:
         async with asyncio.timeout(STATUS_S):
             newest = (await header_of(proxy.roles.leader)).revision
-    except (errors.DWCPError, TimeoutError):
+    except errors.DWCPError, TimeoutError:
         problem = f"{proxy.roles.leader.name} doesn't answer"
     following = follower.revision > 0
     return MigrationStatus(

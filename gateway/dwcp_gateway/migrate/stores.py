@@ -13,7 +13,7 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from functools import partial
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from google.protobuf.message import Message
 
@@ -46,8 +46,6 @@ PAGE_BYTES: Final = 4 * 1024 * 1024
 OBJECT_BYTES: Final = 16 * 1024
 """`ResponseQueue` counts each item as at least this large, so that tiny items fill it up too."""
 
-_Item = TypeVar("_Item")
-
 
 class MigrationError(Exception):
     """The migration can't continue; the message says what to do."""
@@ -77,7 +75,7 @@ class EtcdApi(Protocol):
 
     def stream(
         self, method: str, requests: AsyncIterator[Message], token: str | None = None
-    ) -> AsyncGenerator[Any, None]:
+    ) -> AsyncGenerator[Any]:
         """Call a streaming method, and yield its answers."""
 
 
@@ -123,7 +121,7 @@ class RemoteStore:
 
     async def stream(
         self, method: str, requests: AsyncIterator[Message], token: str | None = None
-    ) -> AsyncGenerator[Any, None]:
+    ) -> AsyncGenerator[Any]:
         """See EtcdApi."""
         if token is None and self._user is not None:
             await self._log_in()
@@ -165,7 +163,7 @@ class LocalStore:
 
     async def stream(
         self, method: str, requests: AsyncIterator[Message], token: str | None = None
-    ) -> AsyncGenerator[Any, None]:
+    ) -> AsyncGenerator[Any]:
         """See EtcdApi."""
         backend = await self._backend(method, token)
         handler, _ = STREAMS[method]
@@ -208,7 +206,7 @@ async def open_stores(sides: Sides) -> AsyncIterator[tuple[EtcdApi, EtcdApi]]:
             yield etcd, LocalStore(own)
 
 
-async def single_request(request: Message) -> AsyncGenerator[Message, None]:
+async def single_request(request: Message) -> AsyncGenerator[Message]:
     """Turn one request into a stream of requests."""
     yield request
 
@@ -230,7 +228,7 @@ async def header_of(store: EtcdApi) -> pb.ResponseHeader:
 
 async def pages(
     store: EtcdApi, revision: int = 0, key: bytes = FIRST_KEY, end: bytes = ALL_AFTER
-) -> AsyncGenerator[pb.RangeResponse, None]:
+) -> AsyncGenerator[pb.RangeResponse]:
     """Yield the keys of a range in pages, all at the same revision.
 
     A page's `count` is the number of keys in that page and in all later pages.
@@ -255,19 +253,19 @@ async def pages(
         limit = min(PAGE_KEYS, max(1, fitting_keys))
 
 
-class ResponseQueue(Generic[_Item]):
+class ResponseQueue[Item]:
     """A queue that is full when the total size of its items reaches `bytes_max`.
 
     Don't change an item while it is queued, because `get` measures its size again.
     """
 
     def __init__(self, bytes_max: int) -> None:
-        self._items = asyncio.Queue[_Item]()
+        self._items = asyncio.Queue[Item]()
         self._room_bytes = bytes_max
         self._taken = asyncio.Event()
         self.empty = self._items.empty
 
-    async def put(self, item: _Item) -> None:
+    async def put(self, item: Item) -> None:
         """Add an item, as soon as the queue is not full."""
         while self._room_bytes <= 0:
             self._taken.clear()
@@ -275,7 +273,7 @@ class ResponseQueue(Generic[_Item]):
         self._room_bytes -= size_bytes(item)
         self._items.put_nowait(item)
 
-    async def get(self) -> _Item:
+    async def get(self) -> Item:
         """Take the oldest item. This waits only if the queue is empty."""
         item = await self._items.get()
         self._room_bytes += size_bytes(item)

@@ -32,7 +32,7 @@ _Answers = ResponseQueue[pb.WatchResponse | Exception | None]
 
 async def watch(
     roles: Roles, requests: AsyncIterator[pb.WatchRequest], token: str
-) -> AsyncGenerator[pb.WatchResponse, None]:
+) -> AsyncGenerator[pb.WatchResponse]:
     """Serve etcd's gRPC method Watch.Watch, until the client disconnects."""
     relay = _Relay(roles, token)
     reading = asyncio.create_task(relay.read(requests))
@@ -93,7 +93,7 @@ class _Relay:
         except Exception as error:  # noqa: BLE001 it ends the client's stream
             await self._answers.put(error)
 
-    async def answers(self) -> AsyncGenerator[pb.WatchResponse, None]:
+    async def answers(self) -> AsyncGenerator[pb.WatchResponse]:
         """Yield the leader's answers. After a swap, stop at the old leader's last event."""
         tasks = [asyncio.create_task(work) for work in (self._pump(), self._drain())]
         try:
@@ -112,7 +112,7 @@ class _Relay:
                 task.cancel()
             await asyncio.wait(tasks)
 
-    async def move(self) -> AsyncGenerator[pb.WatchResponse, None]:
+    async def move(self) -> AsyncGenerator[pb.WatchResponse]:
         """Create the watches again in the new leader. Cancel the watches if events were lost."""
         roles = self._roles.next
         assert roles is not None, "the roles have moved"
@@ -163,7 +163,7 @@ class _Relay:
 
     async def _taken(
         self, requests: asyncio.Queue[pb.WatchRequest]
-    ) -> AsyncGenerator[pb.WatchRequest, None]:
+    ) -> AsyncGenerator[pb.WatchRequest]:
         while True:
             request = await requests.get()
             self._progressed.set()

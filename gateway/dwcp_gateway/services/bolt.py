@@ -16,7 +16,7 @@ import math
 import struct
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from itertools import chain, islice
-from typing import IO, Final, NamedTuple, TypeVar
+from typing import IO, Final, NamedTuple
 
 PAGE_BYTES: Final = 4096
 _MAGIC: Final = 0xED0CDAED
@@ -37,7 +37,6 @@ _META_BODY: Final = struct.Struct("<IIIIQQQQQ")
 _BUCKET_BODY: Final = struct.Struct("<QQ")
 _ELEMENT_BYTES: Final = 16
 
-_T = TypeVar("_T")
 Pair = tuple[bytes, bytes]
 
 
@@ -144,11 +143,11 @@ class _Writer:
         return number
 
 
-def _by_page(
-    elements: Iterable[_T], size: Callable[[_T], int], count_min: int
-) -> Iterator[list[_T]]:
+def _by_page[T](
+    elements: Iterable[T], size: Callable[[T], int], count_min: int
+) -> Iterator[list[T]]:
     """Split elements into as few pages as possible. An empty input yields one empty page."""
-    page: list[_T] = []
+    page: list[T] = []
     used = _HEADER.size
     for element in elements:
         if len(page) >= count_min and used + _ELEMENT_BYTES + size(element) > PAGE_BYTES:

@@ -108,7 +108,7 @@ async def revoke(backend: Backend, request: pb.LeaseRevokeRequest) -> pb.LeaseRe
 
 def keep_alive(
     backend: Backend, requests: AsyncIterator[pb.LeaseKeepAliveRequest]
-) -> AsyncGenerator[pb.LeaseKeepAliveResponse, None]:
+) -> AsyncGenerator[pb.LeaseKeepAliveResponse]:
     """Lease.LeaseKeepAlive: renews a lease for each request. One stream can renew many leases.
 
     Committing a log entry costs as much as executing dozens of renewals. So a renewal may be

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
 from functools import wraps
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from dwcp import errors
 from dwcp.kv.results import Header
@@ -41,9 +41,7 @@ SESSION_EXPIRED: Final = "mutex: session is expired"
 SESSION_TTL_S: Final = 60
 """As in etcd, a caller without a lease gets a new lease with this TTL. Nothing renews it."""
 
-_In = TypeVar("_In")
-_Out = TypeVar("_Out")
-_Handler = Callable[[Backend, _In], Coroutine[Any, Any, _Out]]
+type _Handler[In, Out] = Callable[[Backend, In], Coroutine[Any, Any, Out]]
 
 
 def join_wait_ms(backend: Backend, operation: Operation, timeout_ms: int) -> int:
@@ -65,11 +63,11 @@ def join_wait_ms(backend: Backend, operation: Operation, timeout_ms: int) -> int
     return 0
 
 
-def _with_unknown_code(handler: _Handler[_In, _Out]) -> _Handler[_In, _Out]:
+def _with_unknown_code[In, Out](handler: _Handler[In, Out]) -> _Handler[In, Out]:
     """Report a handler's refusals with the code UNKNOWN, as etcd does for these services."""
 
     @wraps(handler)
-    async def handle(backend: Backend, request: _In) -> _Out:
+    async def handle(backend: Backend, request: In) -> Out:
         try:
             return await handler(backend, request)
         except errors.Refused as refused:
@@ -140,7 +138,7 @@ async def leader(backend: Backend, request: election.LeaderRequest) -> election.
 
 async def observe(
     backend: Backend, requests: AsyncIterator[election.LeaderRequest]
-) -> AsyncGenerator[election.LeaderResponse, None]:
+) -> AsyncGenerator[election.LeaderResponse]:
     """Election.Observe: sends an answer whenever the leader or the leader's value changes."""
     async for request in requests:
         async for revision, oldest in lock_queue.observe(backend, request.name):

@@ -125,7 +125,7 @@ async def hash_kv(backend: Backend, request: pb.HashKVRequest) -> pb.HashKVRespo
 
 async def snapshot(
     backend: Backend, requests: AsyncIterator[pb.SnapshotRequest]
-) -> AsyncGenerator[pb.SnapshotResponse, None]:
+) -> AsyncGenerator[pb.SnapshotResponse]:
     """Maintenance.Snapshot: all keys of one revision, in a file that etcd can restore."""
     async for _ in requests:
         # The rights were checked when the stream opened, but the caller may have lost them since.

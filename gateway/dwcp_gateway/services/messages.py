@@ -7,7 +7,7 @@ message format.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Final, Literal, TypeVar, get_args
+from typing import Final, Literal, get_args
 
 from dwcp_gateway.json_mapping import TOO_MANY_OPERATIONS, BadMessageError
 from dwcp_gateway.proto import rpc_pb2 as pb
@@ -38,12 +38,11 @@ _ORDERS: Final[tuple[_Order, ...]] = get_args(_Order)
 _SORT_TARGETS: Final[tuple[_SortTarget, ...]] = get_args(_SortTarget)
 _RESULTS: Final[tuple[_Result, ...]] = get_args(_Result)
 _TARGETS: Final[tuple[_Target, ...]] = get_args(_Target)
-_T = TypeVar("_T")
 ITEMS_MAX: Final = 20_000
 """The limit for the comparisons and operations in a transaction and all its nested transactions."""
 
 
-def enum_name(names: tuple[_T, ...], number: int, where: str) -> _T:
+def enum_name[T](names: tuple[T, ...], number: int, where: str) -> T:
     """The name of an enum value. Raises BadMessageError if the number is unknown."""
     if not 0 <= number < len(names):
         raise BadMessageError(f"{where} is not one of {', '.join(map(str, names))}")

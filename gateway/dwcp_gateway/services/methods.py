@@ -31,7 +31,7 @@ from dwcp_protocol.messages.operations import (
 
 Unary = Callable[[Any, Any], Awaitable[Message]]
 """A unary handler. It is called as `handler(backend, request)`."""
-Stream = Callable[[Any, AsyncIterator[Any]], AsyncGenerator[Message, None]]
+Stream = Callable[[Any, AsyncIterator[Any]], AsyncGenerator[Message]]
 
 FILES: Final[tuple[FileDescriptor, ...]] = (
     rpc_pb2.DESCRIPTOR,

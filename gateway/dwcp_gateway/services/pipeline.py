@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from google.protobuf.message import Message
@@ -29,16 +29,14 @@ CALLER_AHEAD_MAX: Final = 8192
 While a caller is at this limit, each of its streams runs only one request at a time.
 """
 
-_Request = TypeVar("_Request", bound=Message)
-_Result = TypeVar("_Result")
-_Start = Callable[[_Request], Coroutine[Any, Any, _Result]]
+type _Start[Request, Result] = Callable[[Request], Coroutine[Any, Any, Result]]
 _ahead = WeakValueDictionary[str, set[asyncio.Task[Any]]]()
 """The running requests of each caller, by user name or address."""
 
 
-async def pipelined(
-    requests: AsyncIterator[_Request], start: _Start[_Request, _Result], rights: Rights
-) -> AsyncGenerator[_Result, None]:
+async def pipelined[Request: Message, Result](
+    requests: AsyncIterator[Request], start: _Start[Request, Result], rights: Rights
+) -> AsyncGenerator[Result]:
     """Start each request when it arrives, and yield the results in order.
 
     If the `requests` iterator raises an error, all earlier results are yielded first. Then the

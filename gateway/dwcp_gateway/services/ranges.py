@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -35,7 +35,6 @@ from dwcp_protocol.messages.signing import digest
 DECODED_KEY_BYTES: Final = 128
 """Added to the size of each key that is decoded, because its objects need memory too."""
 _BYTES: Final = [bytes((number,)) for number in range(256)]
-_Part = TypeVar("_Part")
 
 
 class _Uncopied(Struct, array_like=True, gc=False):
@@ -53,11 +52,11 @@ _decode_uncopied: Final[Callable[[bytes], list[_Uncopied]]] = decoder_of(list[_U
 
 
 @dataclass(slots=True)
-class Pages(Generic[_Part]):
+class Pages[Part]:
     """The converted pages of a range, together with the other fields of the response."""
 
     header: Header
-    parts: list[_Part] = field(default_factory=list)
+    parts: list[Part] = field(default_factory=list)
     more: bool = False
     count: int = 0
     """The number of keys read so far. In the end, the number of keys in the whole range."""
@@ -146,12 +145,12 @@ async def read_large_range(backend: Backend, asked: RangeRequest) -> tuple[Heade
     return pages.header, RangeResponse(tuple(kvs), more, pages.count)
 
 
-async def read_pages(
+async def read_pages[Part](
     backend: Backend,
     asked: RangeRequest,
-    convert: Callable[[bytes], _Part],
-    on_growth: Callable[[Pages[_Part]], None] = lambda _pages: None,
-) -> Pages[_Part]:
+    convert: Callable[[bytes], Part],
+    on_growth: Callable[[Pages[Part]], None] = lambda _pages: None,
+) -> Pages[Part]:
     """Read a range up to its limit, and pass each page to `convert`.
 
     `on_growth` is called after each page but the first, with all pages so far.
@@ -170,12 +169,12 @@ async def read_pages(
     return await _try_pages(backend, asked, convert, on_growth)
 
 
-async def _try_pages(
+async def _try_pages[Part](
     backend: Backend,
     asked: RangeRequest,
-    convert: Callable[[bytes], _Part],
-    on_growth: Callable[[Pages[_Part]], None],
-) -> Pages[_Part]:
+    convert: Callable[[bytes], Part],
+    on_growth: Callable[[Pages[Part]], None],
+) -> Pages[Part]:
     # Each answer must include the number of keys in the whole range, regardless of the limit. We
     # cache counts, so that the members need not count again for each call. Suppose that a caller
     # gets the first 100 of 1000 keys. Its next call will probably ask for the rest of the range, so

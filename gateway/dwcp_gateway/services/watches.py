@@ -64,7 +64,7 @@ _Queued = pb.WatchResponse | Iterable[pb.WatchResponse] | Exception
 
 async def watch(
     backend: Backend, requests: AsyncIterator[pb.WatchRequest]
-) -> AsyncGenerator[pb.WatchResponse, None]:
+) -> AsyncGenerator[pb.WatchResponse]:
     """Serve the Watch RPC. It runs until the caller disconnects, even if the requests end first."""
     stream = WatchCall(backend)
     stream.start(stream.read(requests))

@@ -31,7 +31,7 @@ def load_genesis(data_dir: Path) -> SignedGenesis:
     """Load the genesis, and verify its signatures. Raises AdminError."""
     try:
         signed: SignedGenesis = decode_genesis((data_dir / GENESIS_FILE).read_bytes())
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         raise NoClusterError(no_cluster(data_dir)) from None
     except (msgspec.DecodeError, OSError) as error:
         raise NoClusterError(f"the cluster in {data_dir} cannot be read: {error}") from None

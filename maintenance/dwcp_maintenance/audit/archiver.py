@@ -12,7 +12,6 @@ archive, so that a reader can detect tampering. A run repeats these steps until 
 from __future__ import annotations
 
 from asyncio import to_thread
-from typing import TypeVar
 
 from dwcp.client import Client
 from dwcp.driver.driver import Driver, driver_of
@@ -26,8 +25,6 @@ from dwcp_protocol.messages.audit import Archive
 from dwcp_protocol.messages.operations import Operation
 from dwcp_protocol.trusted_history import RefutedError, TrustedHistory
 
-_Response = TypeVar("_Response")
-
 
 async def find_archives(client: Client, archive_id: bytes | None = None) -> tuple[Archive, ...]:
     """Ask the members for the state of one archive, or of all archives. Raises DWCPError."""
@@ -40,9 +37,9 @@ async def forget_archive(client: Client, archive_id: bytes) -> None:
     await driver_of(client).ask(audit.ArchiveForgetRequest(archive_id), audit.ArchiveList)
 
 
-async def _ask(
-    driver: Driver, request: Operation, kind: type[_Response], *, receipt: bool = False
-) -> tuple[Header, _Response]:
+async def _ask[Response](
+    driver: Driver, request: Operation, kind: type[Response], *, receipt: bool = False
+) -> tuple[Header, Response]:
     """Send a request that is safe to repeat, and repeat it if a key's rotation has cut it off."""
     try:
         return await driver.ask(request, kind, receipt=receipt)
@@ -97,7 +94,7 @@ class Archiver:
         try:
             receipt = self._location.receipt(genesis) or b""
             checked = check_receipt(receipt, trusted, kinds=("archive_commit",))
-        except (ArchiveError, BadReceipt):  # this run replaces a missing or damaged receipt
+        except ArchiveError, BadReceipt:  # this run replaces a missing or damaged receipt
             return self._location.archive_id(create=True), 0
         ((_, committed),) = checked.content.executed
         assert isinstance(committed, audit.ArchiveCommitted), "no other kind is accepted"

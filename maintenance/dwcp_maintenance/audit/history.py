@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import IO, Generic, TypeVar
+from typing import IO
 
 import msgspec
 
@@ -40,25 +40,23 @@ from dwcp_protocol.messages.audit import (
 from dwcp_protocol.messages.records import EpochRecord
 from dwcp_protocol.trusted_history import Finding, RefutedError, TrustedHistory, Verdict, weakest
 
-_Item = TypeVar("_Item")
 
-
-class Spool(Generic[_Item]):
+class Spool[Item]:
     """A list that is kept in a temporary file.
 
     The file must be empty at first. Add all items before you iterate.
     """
 
-    def __init__(self, file: IO[bytes], shape: type[_Item]) -> None:
+    def __init__(self, file: IO[bytes], shape: type[Item]) -> None:
         self._file = file
         self._decoder = msgspec.msgpack.Decoder(shape)
 
-    def add(self, item: _Item) -> None:
+    def add(self, item: Item) -> None:
         """Append an item."""
         data = msgspec.msgpack.encode(item)
         self._file.write(len(data).to_bytes(4, "big") + data)
 
-    def __iter__(self) -> Iterator[_Item]:
+    def __iter__(self) -> Iterator[Item]:
         self._file.seek(0)
         while length := self._file.read(4):
             yield self._decoder.decode(self._file.read(int.from_bytes(length, "big")))

@@ -126,7 +126,7 @@ class Location:
                 data += piece
                 if len(data) > FILE_BYTES_MAX:
                     raise ArchiveError(f"{self._storage.url(name)} is too large for an archive")
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
         except BackupError as error:
             raise ArchiveError(f"{self._storage.url(name)}: {error}") from None

@@ -10,7 +10,7 @@ out of date, the next backup tests the whole chain and writes a new tip.
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 from msgspec import Struct
@@ -26,7 +26,6 @@ TEST_EVERY_BACKUPS: Final = 60
 TEST_EVERY_S: Final = 6 * 3600
 TIP_BYTES_MAX: Final = 64 * 1024**2
 _DIGEST_BYTES: Final = 32
-_Note = TypeVar("_Note", bound=Struct)
 
 
 class LogEnd(Struct, frozen=True, array_like=True):
@@ -103,7 +102,7 @@ def _stored_versions(verified: Verified) -> dict[bytes, Versions]:
     return stored
 
 
-def load_note(catalog: Catalog, name: str, shape: type[_Note]) -> _Note | None:
+def load_note[Note: Struct](catalog: Catalog, name: str, shape: type[Note]) -> Note | None:
     """Read a small file that `save_note` wrote. None if it is missing or damaged."""
     data = bytearray()
     with suppress(BackupError, OSError, msgspec.DecodeError):

@@ -14,10 +14,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable, Container, Hashable, Mapping
-from typing import Final, Generic, NamedTuple, TypeVar
-
-K = TypeVar("K", bound=Hashable)
-V = TypeVar("V")
+from typing import Final, NamedTuple
 
 PATIENCE_S: Final = 0.2
 FIRST_PATIENCE_S: Final = 3.0
@@ -36,7 +33,7 @@ class _Asked(NamedTuple):
     at_s: float
 
 
-class Polls(Generic[K, V]):
+class Polls[K: Hashable, V]:
     """Runs at most one question for each key, and keeps its latest answer."""
 
     def __init__(self, every_s: float, first_patience_s: float = FIRST_PATIENCE_S) -> None:

@@ -151,7 +151,7 @@ class RequestCheck:
                 async with connection as client:
                     await client.execute(PROBE, timeout_ms=timeout_ms)
                     return self._note(RequestResult())
-            except (errors.TimedOut, errors.NotEnoughReplies):
+            except errors.TimedOut, errors.NotEnoughReplies:
                 problem = f"it got no answer within {timeout_ms / 1000:g} s"
                 return self._note(RequestResult(problem=problem))
             except (errors.DWCPError, OSError) as error:

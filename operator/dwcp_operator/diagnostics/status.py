@@ -92,7 +92,7 @@ def _supervisors_status(data_dir: Path) -> dict[str, Any] | None:
         supervisor = json.loads((data_dir / "supervisor.json").read_bytes())
         status: dict[str, Any] = json.loads((data_dir / "status.json").read_bytes())
         age_s = abs(time.time() - (data_dir / "status.json").stat().st_mtime)
-    except (OSError, ValueError, KeyError):
+    except OSError, ValueError, KeyError:
         return None
     # Ignore the status file if the directory's format version is unsupported. Otherwise we could
     # show a healthy cluster, while other commands refuse to work with the directory.

@@ -397,5 +397,5 @@ def _reason_and_message(error: ApiException) -> tuple[str, str]:
     try:
         status = json.loads(error.body or "")
         return str(status["reason"]), str(status["message"])
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return "Unknown", f"{error.status} {error.reason}"

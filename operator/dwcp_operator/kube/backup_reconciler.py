@@ -364,7 +364,7 @@ class BackupReconciler:
         try:
             pod = build.backup_pod(attempt, subject, self._settings.pod)
             await self._writer.create_pod(pod)
-        except (ApiError, TakenError):
+        except ApiError, TakenError:
             await self._writer.delete(secret)  # each retry would leave another Secret behind
             raise
 
@@ -552,7 +552,7 @@ def _taken(outcome: dict[str, Any], before: BackupTaken | None) -> BackupTaken |
             time=utc_now(),
             **(_archive_fields(outcome, before) if "archive" in outcome else _file_fields(outcome)),
         )
-    except (KeyError, ValueError, TypeError, OverflowError):
+    except KeyError, ValueError, TypeError, OverflowError:
         return None
 
 

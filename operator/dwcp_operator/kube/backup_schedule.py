@@ -42,7 +42,7 @@ class Schedule:
     def __init__(self, text: str, time_zone: str) -> None:
         try:
             self._zone = ZoneInfo(time_zone)
-        except (ZoneInfoNotFoundError, ValueError, OSError):
+        except ZoneInfoNotFoundError, ValueError, OSError:
             raise ScheduleError(
                 f'spec.timeZone "{time_zone}" is unknown: use a name such as Europe/Berlin or UTC'
             ) from None

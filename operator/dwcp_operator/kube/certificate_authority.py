@@ -144,7 +144,7 @@ def _is_due(data: Mapping[str, bytes], ca: Authority, hosts: Sequence[str], now:
         certificate = x509.load_pem_x509_certificate(data[CERTIFICATE])
         key = load_key(data[PRIVATE_KEY])
         issuer = certificate.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier).value
-    except (KeyError, ValueError, TypeError, x509.ExtensionNotFound):
+    except KeyError, ValueError, TypeError, x509.ExtensionNotFound:
         return True
     authority_key_id = x509.SubjectKeyIdentifier.from_public_key(ca.key.public_key()).digest
     return (

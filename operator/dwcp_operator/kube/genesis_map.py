@@ -23,7 +23,7 @@ def records_in(config_map: Object | None) -> list[EpochRecord] | None:
     try:
         later = read_records(data[genesis.RECORDS]) if genesis.RECORDS in data else ()
         return [decode_genesis(data[genesis.RECORD]).record, *(signed.record for signed in later)]
-    except (KeyError, msgspec.DecodeError):
+    except KeyError, msgspec.DecodeError:
         return None
 
 

@@ -139,7 +139,7 @@ def _tls_problem(snapshot: KubeSnapshot, name: str | None, field: str) -> str | 
             return None
     except StoreError as error:
         return str(error)
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         pass
     return (
         f"the Secret {name}, which {field} names, is damaged: tls.crt, tls.key and ca.crt must be "

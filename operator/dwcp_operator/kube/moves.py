@@ -125,5 +125,5 @@ def _stored(config_map: Object) -> dict[str, _Move]:
     try:
         text = config_map["metadata"]["annotations"][MOVES]
         return msgspec.json.decode(text, type=dict[str, _Move])
-    except (KeyError, msgspec.DecodeError):
+    except KeyError, msgspec.DecodeError:
         return {}

@@ -270,7 +270,7 @@ def _template(snapshot: KubeSnapshot) -> Object:
 def _place_of(pod: Object) -> Place | None:
     try:
         return msgspec.json.decode(pod["metadata"]["annotations"][PLACE], type=Place)
-    except (KeyError, msgspec.DecodeError):
+    except KeyError, msgspec.DecodeError:
         return None
 
 

@@ -83,7 +83,7 @@ class PullSecret:
             if ".dockercfg" in data:  # the older format
                 return {**json.loads(data[".dockercfg"])}
             return {**json.loads(data[secrets.REGISTRIES])["auths"]}
-        except (KeyError, TypeError, ValueError):
+        except KeyError, TypeError, ValueError:
             problem = "is missing" if secret is None else "has no registry credentials"
             raise ActionError(
                 f"the operator's Secret {name} in the namespace {namespace} {problem}: create it "

@@ -111,7 +111,7 @@ def server_trust(held: Object) -> ssl.SSLContext:
     """A TLS context that accepts only the server certificate in this Secret. Raises StoreError."""
     try:
         return pinning_context(secrets.data_of(held)[f"{SERVER}.crt"])
-    except (KeyError, ssl.SSLError):
+    except KeyError, ssl.SSLError:
         name = held["metadata"]["name"]
         raise StoreError(f"the Secret {name} is damaged: delete it to get a new one") from None
 

@@ -48,7 +48,7 @@ def backup_deadline_s(data_dir: Path) -> float | None:
 def _noted_interval_s(data_dir: Path) -> float | None:
     try:
         return float((data_dir / INTERVAL_FILE).read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

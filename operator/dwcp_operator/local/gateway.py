@@ -161,7 +161,7 @@ class LocalGateway:
             if written_ns == self._requested_ns:
                 return
             self._port = requested_port(self._layout)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return
         self._requested_ns = written_ns
         self.problem = ""

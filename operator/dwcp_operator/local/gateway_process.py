@@ -110,7 +110,7 @@ async def _read_status(data_dir: Path) -> Mapping[str, Any]:
     try:
         status: Mapping[str, Any] = json.loads(path.read_bytes())
         is_current = time.time() - path.stat().st_mtime < STATUS_AGE_S_MAX
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}
     return status if is_current else {**status, "modeReason": "", "conditions": [UNSUPERVISED]}
 

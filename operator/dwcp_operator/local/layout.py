@@ -218,7 +218,7 @@ def read_cluster(path: Path) -> ClusterFile:
     layout = Layout(path.absolute())
     try:
         data = layout.cluster_file.read_bytes()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         raise NotADataDirectoryError(no_cluster(path)) from None
     except OSError as error:
         raise NotADataDirectoryError(f"the cluster in {path} cannot be read: {error}") from None
@@ -335,5 +335,5 @@ def read_process(file: Path) -> SupervisorFile | None:
         process = msgspec.json.decode(file.read_bytes(), type=SupervisorFile)
         # If the directory was copied, the file names a process of the original cluster.
         return process if process.directory == directory_id(file.parent) else None
-    except (FileNotFoundError, msgspec.DecodeError):
+    except FileNotFoundError, msgspec.DecodeError:
         return None

@@ -204,7 +204,7 @@ async def _is_silent(http: aiohttp.ClientSession, url: str) -> bool:
             return False
     except TimeoutError:
         return True
-    except (aiohttp.ClientError, OSError):
+    except aiohttp.ClientError, OSError:
         return False  # it is starting or stopping, or the problem is our own
 
 

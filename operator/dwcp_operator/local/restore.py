@@ -69,7 +69,7 @@ def is_prepared(spec: ClusterSpec, copy: Path, origin_file: Path) -> bool:
     try:
         origin = msgspec.msgpack.decode(origin_file.read_bytes(), type=Origin)
         is_unchanged = copy.stat().st_mtime_ns <= origin_file.stat().st_mtime_ns
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return False
     is_named = origin.genesis.hex() == source.genesis_hash and origin.loss == source.accepted_loss
     return is_unchanged and is_named and spec.policy is None and not restore_problem(origin, spec)

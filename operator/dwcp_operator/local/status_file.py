@@ -55,7 +55,7 @@ def read_status(layout: Layout) -> ClusterStatus | None:
     try:
         tree = msgspec.json.decode(layout.status.read_bytes())
         return ClusterStatus.from_any_release(tree)  # also skips what `status_tree` has added
-    except (FileNotFoundError, msgspec.MsgspecError, ValidationError):
+    except FileNotFoundError, msgspec.MsgspecError, ValidationError:
         return None
 
 

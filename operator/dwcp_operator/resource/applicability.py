@@ -21,7 +21,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from pydantic import BaseModel
 
@@ -30,8 +30,6 @@ from dwcp_operator.resource.modes import Modes
 from dwcp_operator.resource.services import OutsideService
 from dwcp_operator.resource.sites import OwnSite, SharedPolicy
 from dwcp_protocol.messages.records import Settings
-
-_Model = TypeVar("_Model", bound=BaseModel)
 
 
 # cluster.py imports this module, so we cannot import its models. These protocols describe the
@@ -84,7 +82,7 @@ class Usage:
     spec: _Spec
     environment: Environment | None
 
-    def parent_as(self, model: type[_Model]) -> _Model:
+    def parent_as[Model: BaseModel](self, model: type[Model]) -> Model:
         """Return `parent`, and assert that it is an instance of `model`."""
         assert isinstance(self.parent, model), f"{self.path} is not a field of {model.__name__}"
         return self.parent
@@ -432,7 +430,9 @@ def ignored_fields(cluster: _Cluster, environment: Environment) -> list[str]:
     return [*_ignored_metadata(cluster, environment), *warnings.values()]
 
 
-def without(model: _Model, *restrictions: Restriction, path: str = "spec") -> _Model:
+def without[Model: BaseModel](
+    model: Model, *restrictions: Restriction, path: str = "spec"
+) -> Model:
     """Copy a spec, and reset each field that has one of these restrictions to its default."""
     update = {}
     for name, field in type(model).model_fields.items():

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Annotated, Any, Final, Self, TypeVar
+from typing import Annotated, Any, Final, Self
 
 from pydantic import (
     AfterValidator,
@@ -26,7 +26,6 @@ from pydantic_core import PydanticCustomError
 
 from dwcp_operator.resource import rules
 
-T = TypeVar("T")
 Location = tuple[str | int, ...]
 """The path to a field, such as ("spec", "clients", 0, "name")."""
 
@@ -101,7 +100,7 @@ def _without(tree: object, unwanted: set[Location], here: Location = ()) -> obje
 def checked(problem: Callable[[str], str | None]) -> WrapValidator:
     """A validator that refuses a value with the message that `problem` returns."""
 
-    def check(value: object, validate: Callable[[object], T]) -> T:
+    def check[T](value: object, validate: Callable[[object], T]) -> T:
         try:
             valid = validate(value)
         except ValidationError as error:

@@ -99,4 +99,4 @@ def _merged_by_key(ours: list[Any], theirs: list[Any], key: str) -> list[Any]:
         matches = (entry for entry in theirs if entry[key] == our_entry[key])
         patches.append(next(matches, {}))
     additions = [entry for entry in theirs if entry not in patches]
-    return [*map(_merged, ours, patches), *additions]
+    return [*map(_merged, ours, patches, strict=True), *additions]

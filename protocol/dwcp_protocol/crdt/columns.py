@@ -36,16 +36,16 @@ class Column(Struct, frozen=True, array_like=True):
     def of(cls, numbers: Sequence[int]) -> Column:
         """Encode a list of numbers. The same list always gives the same column."""
         previous_numbers = chain((0,), numbers)
-        steps = tuple(map(sub, numbers, previous_numbers))
+        steps = tuple(map(sub, numbers, previous_numbers, strict=False))
         previous_steps = chain((None,), steps)
-        starts_a_run = map(ne, steps, previous_steps)
+        starts_a_run = map(ne, steps, previous_steps, strict=False)
         run_starts = list(compress(range(len(steps)), starts_a_run))
         # A run of equal steps is stored as two numbers: the step and its count. That saves space
         # only if the average run has more than two steps.
         if 2 * len(run_starts) >= len(steps):
             return cls(steps)
         run_ends = (*run_starts[1:], len(steps))
-        counts = map(sub, run_ends, run_starts)
+        counts = map(sub, run_ends, run_starts, strict=True)
         return cls(tuple(steps[at] for at in run_starts), tuple(counts))
 
     def numbers(self) -> array[int]:
@@ -56,7 +56,7 @@ class Column(Struct, frozen=True, array_like=True):
             all_are_equal = first_run_is_constant and not any(self.steps[1:])
             if all_are_equal:
                 return array("q", self.steps[:1]) * len(self)
-            steps = chain.from_iterable(map(repeat, self.steps, self.counts))
+            steps = chain.from_iterable(map(repeat, self.steps, self.counts, strict=True))
         # Build an unsigned ("Q") array and convert it. That is almost twice as fast as filling a
         # signed ("q") array directly.
         return array("q", array("Q", accumulate(steps)).tobytes())

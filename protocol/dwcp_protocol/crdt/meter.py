@@ -88,7 +88,7 @@ def decode_metered(data: bytes) -> OperationBody:
     meter = Meter(OPERATION_STEPS_MAX)
     try:
         meter.charge(_steps_of_items(data))
-    except (IndexError, KeyError):
+    except IndexError, KeyError:
         raise msgspec.DecodeError("the body is cut off, or contains a non-JSON type") from None
     body = decode_operation_body(data)
     steps = 0

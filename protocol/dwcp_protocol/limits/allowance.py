@@ -10,12 +10,9 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Hashable
 from math import inf
-from typing import Generic, TypeVar
-
-K = TypeVar("K", bound=Hashable)
 
 
-class Allowance(Generic[K]):
+class Allowance[K: Hashable]:
     """Each owner may use `burst` units at once, and `per_s` units per second after that.
 
     The caller chooses the unit, such as bytes or seconds of processor time, and passes a monotonic

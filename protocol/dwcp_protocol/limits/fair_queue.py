@@ -10,14 +10,9 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Hashable, Sequence
 from heapq import heappop, heappush, heapreplace
-from typing import Generic, TypeVar
-
-K = TypeVar("K", bound=Hashable)
-L = TypeVar("L", bound=Hashable)
-V = TypeVar("V")
 
 
-class FairQueue(Generic[K, V]):
+class FairQueue[K: Hashable, V]:
     """A fair queue of items. The items of one owner keep their order.
 
     The caller chooses the unit of cost, such as turns, bytes or processor time. An owner cannot
@@ -99,7 +94,7 @@ class FairQueue(Generic[K, V]):
         return self._used[owner], not wins_ties, self._tickets, owner
 
 
-class NestedFairQueue(Generic[K, L, V]):
+class NestedFairQueue[K: Hashable, L: Hashable, V]:
     """A fair queue in which each owner's share is divided again among its lines.
 
     For example, an address can have a line for each connection. A quiet connection then doesn't

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta, Struct
@@ -198,7 +198,6 @@ class Rejected(Struct, frozen=True, array_like=True, tag="rejected"):
     sig: Signature
 
 
-_Refusal = TypeVar("_Refusal", BusyReply, Rejected)
 _decode_body: Callable[[bytes], EnvelopeBody] = canonical_decoder_of(EnvelopeBody)
 
 
@@ -264,9 +263,9 @@ def refusal_signing_bytes(
     return scope.signing_bytes(kind, digest(kind, *parts))
 
 
-def signed_refusal(
-    refusal: _Refusal, scope: Scope, signer: Signer, envelope_sig: bytes
-) -> _Refusal:
+def signed_refusal[Refusal: (BusyReply, Rejected)](
+    refusal: Refusal, scope: Scope, signer: Signer, envelope_sig: bytes
+) -> Refusal:
     """Return the refusal with the member's signature."""
     sig = signer.sign(refusal_signing_bytes(scope, refusal, envelope_sig))
     return msgspec.structs.replace(refusal, sig=sig)

@@ -23,9 +23,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Hashable, Iterable
-from typing import Final, TypeVar
-
-T = TypeVar("T", bound=Hashable)
+from typing import Final
 
 SIZES: Final = {"Byzantine": tuple(range(4, 14)), "Crash": (1, 3, 5)}
 """The supported cluster sizes for each kind of trust."""
@@ -89,7 +87,7 @@ def faulty_max(n: int, trust: str = "Byzantine") -> int:
     return max(liars(n, trust), down_max(n, trust))
 
 
-def agreed_values(claims: Iterable[T], f: int) -> list[T]:
+def agreed_values[T: Hashable](claims: Iterable[T], f: int) -> list[T]:
     """Return each value that more than f members claim. At least one of those members is honest.
 
     Pass only signed claims, and do not pass the same claim from the same member twice.
@@ -97,7 +95,7 @@ def agreed_values(claims: Iterable[T], f: int) -> list[T]:
     return [value for value, count in Counter(claims).items() if count > f]
 
 
-def agreed_highest(claims: Iterable[T], f: int, default: T) -> T:
+def agreed_highest[T: Hashable](claims: Iterable[T], f: int, default: T) -> T:
     """The (f+1)-th highest claim, or `default` if there are not that many claims.
 
     At least one honest member has claimed this much or more, so liars cannot inflate the result.

@@ -212,7 +212,7 @@ def _permit_in(request: web.Request) -> Permit | None:
     text = request.headers.get(PERMIT_HEADER, "")
     try:
         return _decode(base64.b64decode(text[:_PERMIT_CHARACTERS_MAX], validate=True))
-    except (ValueError, msgspec.DecodeError):
+    except ValueError, msgspec.DecodeError:
         return None
 
 

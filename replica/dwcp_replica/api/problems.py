@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 from aiohttp import web
@@ -21,7 +21,6 @@ from dwcp_runtime.server.http_server import take_turn
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
-T = TypeVar("T")
 UPLOAD_S_MAX: Final = 30.0
 """The initial timeout for reading a request's body.
 
@@ -76,7 +75,7 @@ async def read_body(request: web.Request, bytes_max: int) -> bytes:
     return bytes(body)
 
 
-async def read_message(request: web.Request, bytes_max: int, decode: Callable[[bytes], T]) -> T:
+async def read_message[T](request: web.Request, bytes_max: int, decode: Callable[[bytes], T]) -> T:
     """The request's decoded body. Raises RequestError."""
     try:
         return decode(await read_body(request, bytes_max))

@@ -11,7 +11,7 @@ entries cannot crowd out votes.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from dwcp_protocol.cluster.peer import PeerMessage, encode_message
 
@@ -29,9 +29,6 @@ RESERVED: Final = 8
 SMALL_BYTES: Final = 16 * 1024
 OBJECT_BYTES: Final = 512
 """The approximate memory that a message needs in addition to its encoded bytes."""
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 
 def size_of(message: PeerMessage) -> int:
@@ -71,7 +68,7 @@ class Budget:
             self.by_sender[sender] = total_bytes
 
 
-class BudgetedDict(Generic[K, V]):
+class BudgetedDict[K, V]:
     """A dict that charges each value to the share of its sender. It keeps the order of arrival."""
 
     def __init__(self, budget: Budget) -> None:

@@ -11,19 +11,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from dwcp_replica.consensus.core import Core, Setup
 from dwcp_replica.consensus.draw import Draw
-
-CoreT = TypeVar("CoreT", bound=Core)
 
 Handler = Callable[[Core, int, Any], None]
 """Called with the core, the sender's number and the message."""
 
 
 @dataclass(frozen=True, slots=True)
-class ProtocolDriver(Generic[CoreT]):
+class ProtocolDriver[CoreT: Core]:
     """The functions that make up a protocol.
 
     - `create` makes the core for an epoch, including the protocol's own state.

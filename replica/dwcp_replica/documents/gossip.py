@@ -23,7 +23,7 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from dwcp_protocol.cluster.gossip import (
     Digests,
@@ -83,7 +83,6 @@ Control = (
     | Heads
     | Created
 )
-_Candidate = TypeVar("_Candidate", Link, str)
 
 
 class Gossip:
@@ -313,7 +312,9 @@ class Gossip:
             for message in messages_of(documents):
                 self.send_control(link, message)
 
-    def _choose(self, candidates: Iterable[_Candidate], count: int) -> list[_Candidate]:
+    def _choose[Candidate: (Link, str)](
+        self, candidates: Iterable[Candidate], count: int
+    ) -> list[Candidate]:
         """Choose up to `count` candidates at random."""
         pool = sorted(candidates)
         while len(pool) > count:

@@ -223,7 +223,7 @@ def edits_of(operation: Operation) -> Sequence[Edit]:
     """Decode the edits of an untrusted operation. Returns no edits if it is malformed."""
     try:
         return decode_metered(operation.body).edits
-    except (msgspec.DecodeError, BadValue, OverBudget):
+    except msgspec.DecodeError, BadValue, OverBudget:
         return ()
 
 

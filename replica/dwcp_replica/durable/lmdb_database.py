@@ -23,7 +23,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, islice
 from operator import itemgetter
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 import lmdb
 from zlib_ng.zlib_ng import crc32
@@ -43,9 +43,9 @@ _RUN_ENTRIES_MIN: Final = 2
 _RUN_ENTRIES_MAX: Final = 128
 _content: Final = itemgetter(slice(-_TRAILER_BYTES))
 
-Transaction: TypeAlias = "lmdb.Transaction[Any]"
+type Transaction = lmdb.Transaction[Any]
 """An LMDB transaction. We never pass `buffers=True`, so reads return `bytes`."""
-Runs: TypeAlias = Iterator[tuple[Sequence[bytes], Sequence[bytes | None]]]
+type Runs = Iterator[tuple[Sequence[bytes], Sequence[bytes | None]]]
 """Consecutive keys, several at a time, and their values. None is a value that was not read.
 
 Working on whole runs avoids loops in Python, and so pays for the checksums.

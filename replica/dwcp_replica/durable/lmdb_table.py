@@ -24,7 +24,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from hashlib import sha256
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import lmdb
 
@@ -36,7 +36,7 @@ _LEVEL_BYTES: Final = 32
 SEGMENT_BYTES: Final = SHORT_BYTES_MAX - _LEVEL_BYTES
 """The size of the segments after the first."""
 
-Walk: TypeAlias = Iterator[tuple[bytes, bytes]]
+type Walk = Iterator[tuple[bytes, bytes]]
 
 
 class LmdbTable:

@@ -208,7 +208,7 @@ class PeerLink:
             return "fingerprint"
         except aiohttp.WSServerHandshakeError:
             return "handshake"
-        except (aiohttp.ClientError, OSError):
+        except aiohttp.ClientError, OSError:
             return "dns" if lookup_problem(host_of(url)) else "unreachable"
 
     def _answer(self, challenge: bytes) -> bytes:

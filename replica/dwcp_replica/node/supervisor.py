@@ -13,14 +13,13 @@ import logging
 import random
 import time
 from collections.abc import Callable, Coroutine
-from typing import Any, ParamSpec
+from typing import Any
 
 from prometheus_client import Counter
 
 from dwcp_replica.consensus.background import Restarts, ends_process
 from dwcp_replica.durable.faults import LocalFault
 
-P = ParamSpec("P")
 Work = Callable[[], Coroutine[Any, Any, None]]
 
 _log = logging.getLogger(__name__)
@@ -49,7 +48,7 @@ class TaskSupervisor:
             ran_s = time.monotonic() - began_s
             await asyncio.sleep(restarts.pause_s(ran_s, random.random()))  # noqa: S311 jitter
 
-    def guard(self, part: str, act: Callable[P, None]) -> Callable[P, None]:
+    def guard[**P](self, part: str, act: Callable[P, None]) -> Callable[P, None]:
         """Wrap a function so that its errors are logged instead of crashing a vital caller."""
 
         def guarded(*args: P.args, **kwargs: P.kwargs) -> None:

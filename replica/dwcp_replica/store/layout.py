@@ -54,7 +54,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 from msgspec import Struct
@@ -207,11 +207,10 @@ class Voter(Struct, frozen=True, array_like=True):
     credits: tuple[int, int] = (0, 0)
 
 
-_Shape = TypeVar("_Shape")
 encode: Final[Callable[[Any], bytes]] = msgspec.msgpack.Encoder().encode
 
 
-def decoder(shape: type[_Shape]) -> Callable[[bytes], _Shape]:
+def decoder[Shape](shape: type[Shape]) -> Callable[[bytes], Shape]:
     """Make a decoder for our own records. Invalid data is a bug here, and may end the process."""
     return msgspec.msgpack.Decoder(shape).decode
 

@@ -42,7 +42,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Any, Final, TypeVar, assert_never
+from typing import Any, Final, assert_never
 
 import msgspec
 from msgspec import Struct
@@ -111,7 +111,6 @@ has been forgotten and the client repeats the request, the client gets a timeout
 _NOT_FOR_KEYS: Final = {kind for kind, rules in OPERATIONS.items() if rules.execute is None}
 _DEFERRED: Final = Deferred()
 _NO_BODY: Final = EnvelopeBody(session=0, sequence=0, acked=0, operations=())
-_Result = TypeVar("_Result")
 
 
 class Outcome(Struct, frozen=True):
@@ -356,7 +355,7 @@ class Store:
             return True
         return self.guarded(partial(self.lookup, envelope, body)) is not None
 
-    def guarded(self, work: Callable[[], _Result]) -> _Result | None:
+    def guarded[ResultT](self, work: Callable[[], ResultT]) -> ResultT | None:
         """Call `work`, and return None if it raises a non-fatal exception.
 
         Nothing is undone here, so `work` must leave the state unchanged when it fails.
@@ -523,7 +522,7 @@ class Store:
             return outcome
         return replace(outcome, basis=self._basis.of_step(self._step.place, envelope.sig))
 
-    def _audited(self, client: bytes, step: Callable[[], _Result]) -> _Result | None:
+    def _audited[ResultT](self, client: bytes, step: Callable[[], ResultT]) -> ResultT | None:
         """Execute a step with `_attempt`, and record its changes in the audit trail."""
         trail = self.trail
         where = (self.applied_index, self._step.place + 1, self.record.epoch)
@@ -533,7 +532,7 @@ class Store:
             trail.undone()
         return result
 
-    def _attempt(self, step: Callable[[], _Result]) -> _Result | None:
+    def _attempt[ResultT](self, step: Callable[[], ResultT]) -> ResultT | None:
         """Execute the entry's next step. If it fails, undo it, note the failure and return None."""
         self._step.advance()
         if not self._step.fails_as_a_whole:
@@ -543,7 +542,7 @@ class Store:
         self.failed.add((self.applied_index, self._step.place, 0), self.revision)
         return None
 
-    def _all_or_nothing(self, step: Callable[[], _Result]) -> _Result:
+    def _all_or_nothing[ResultT](self, step: Callable[[], ResultT]) -> ResultT:
         parts = (self._keys, self.machine.records) if self._machine_setting else (self._keys,)
         modes_before = self.modes.state
         failed_before = self.failed.state

@@ -22,7 +22,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from itertools import groupby
 from operator import attrgetter
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from dwcp_protocol.cluster.volume import trail_bytes
 from dwcp_protocol.messages import operations as wire
@@ -52,7 +52,6 @@ from dwcp_replica.store.trail_logs import Share
 _OWNER: Final = attrgetter("owner")
 
 _Write = wire.PutRequest | wire.DeleteRangeRequest
-_Result = TypeVar("_Result")
 
 
 class Trail:
@@ -92,7 +91,7 @@ class Trail:
         self._bytes_max = trail_bytes(epoch_record.settings.quota_bytes)
         self._shares.clear()
 
-    def record(self, request: Request, step: Callable[[], _Result]) -> _Result:
+    def record[Result](self, request: Request, step: Callable[[], Result]) -> Result:
         """Call `step`, which usually executes one request. Then store the rows that were noted."""
         self.noted = []
         self.users = ()

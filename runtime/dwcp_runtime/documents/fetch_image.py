@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from dwcp_protocol.crdt import Document, OperationRefused
 from dwcp_protocol.crdt.replication.image_transfer import ImageDownload, WrongImage
@@ -30,8 +30,6 @@ from dwcp_runtime.net.ask import as_answered
 SMALL_BYTES: Final = 256 * 1024
 """The image of a smaller document takes so little time that another thread would only delay it."""
 
-_Result = TypeVar("_Result")
-
 
 async def compute_image(document: Document, heads: Collection[bytes], *, forgets: bool) -> bytes:
     """Compute the document's next image, up to `heads`. Raises OperationRefused."""
@@ -39,7 +37,7 @@ async def compute_image(document: Document, heads: Collection[bytes], *, forgets
     return await _run(document, partial(compute, forgets=forgets))
 
 
-async def _run(document: Document, compute: Callable[[], _Result]) -> _Result:
+async def _run[Result](document: Document, compute: Callable[[], Result]) -> Result:
     if document.size_bytes < SMALL_BYTES:
         return compute()
     return await asyncio.to_thread(compute)

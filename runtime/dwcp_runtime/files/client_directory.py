@@ -148,7 +148,7 @@ def read_directory(
         records = known_records(directory, genesis.record, verifier)
         address = _public_address(directory / ADDRESS_FILE)
         device = _device(directory / DEVICE_FILE)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         raise BadCluster(no_cluster(directory)) from None
     except (msgspec.DecodeError, KeyFileError, OSError, ValueError) as error:
         raise BadCluster(f"the cluster in {directory} cannot be read: {error}") from None
@@ -198,7 +198,7 @@ def new_genesis_in(directory: Path, known: EpochRecord) -> SignedGenesis | None:
         if signed.record == known:
             return None
         verified_genesis(signed)
-    except (OSError, msgspec.DecodeError, BadCluster):
+    except OSError, msgspec.DecodeError, BadCluster:
         return None  # during a recovery, the file is missing for a while
     return signed
 
@@ -218,7 +218,7 @@ def parse_files(files: Mapping[str, bytes]) -> ClientFiles:
         return ClientFiles(genesis, key, authority, records)
     except OtherFormatError as error:
         raise BadCluster(f"the client's Secret: {error}") from None
-    except (KeyError, ValueError, msgspec.DecodeError, ssl.SSLError):
+    except KeyError, ValueError, msgspec.DecodeError, ssl.SSLError:
         raise BadCluster("the client's Secret is damaged: restore it") from None
 
 
@@ -281,7 +281,7 @@ def learned_records(
     """The records that a client has saved, as far as they are valid successors of `newest`."""
     try:
         saved = read_records((directory / LEARNED_FILE).read_bytes())
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return ()
     verifier = verifier or Ed25519Verifier()
     valid = []

@@ -66,7 +66,7 @@ def readable(line: str) -> str:
     """Turn a line of a JSON log into one line for people. Any other line stays as it is."""
     try:
         fields = json.loads(line)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return line
     if not isinstance(fields, dict) or "event" not in fields:
         return line

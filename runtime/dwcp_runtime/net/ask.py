@@ -5,13 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Coroutine, Iterable, Iterator
 from contextlib import asynccontextmanager
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 @asynccontextmanager
-async def as_answered(
+async def as_answered[T](
     calls: Iterable[Coroutine[Any, Any, T]],
 ) -> AsyncIterator[Iterator[Awaitable[T]]]:
     """Run the calls concurrently, and provide their results in the order of arrival.

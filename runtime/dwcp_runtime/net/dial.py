@@ -27,7 +27,7 @@ import ssl
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 from urllib.parse import urlsplit
 
 from aiohappyeyeballs import AddrInfoType, addr_to_addr_infos, start_connection
@@ -43,8 +43,6 @@ FIRST_LOOKUP_S_MAX: Final = 6.0
 PLAINTEXT_AGE_S_MAX: Final = 30.0
 """The oldest DNS answer that we use without TLS. Kubernetes' DNS may cache answers just as long."""
 
-ProtocolT = TypeVar("ProtocolT", bound=asyncio.Protocol)
-
 
 class WrongCertificateError(ConnectionError):
     """The server's certificate differs from the expected one. `shown` is its SHA-256."""
@@ -54,7 +52,7 @@ class WrongCertificateError(ConnectionError):
         self.shown = shown
 
 
-async def connect(
+async def connect[ProtocolT: asyncio.Protocol](
     new_protocol: Callable[[], ProtocolT],
     host: str,
     port: int,

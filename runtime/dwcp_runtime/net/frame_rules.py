@@ -44,7 +44,7 @@ def connecting(expected: type[Exception] = OSError) -> Iterator[None]:
     """
     try:
         yield
-    except (OSError, expected):
+    except OSError, expected:
         raise
     except Exception as error:
         raise ConnectionError(repr(error)) from error

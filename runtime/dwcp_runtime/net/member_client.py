@@ -15,7 +15,7 @@ import ssl
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple, Self, TypeVar
+from typing import Any, Final, NamedTuple, Self
 from urllib.parse import urlencode
 
 import aiohttp
@@ -49,9 +49,7 @@ Every received byte extends a request's timeout, so this also limits how long a 
 PROOFS_MAX: Final = 256
 """An honest member keeps at most this many proofs. A liar could send thousands to slow us down."""
 
-T = TypeVar("T")
 _OTHER_CERTIFICATE: Final = "its TLS certificate is not the one in its record"
-ClientT = TypeVar("ClientT", bound="MemberClient")
 
 _decode_status: Callable[[bytes], StatusView] = json_decoder_of(StatusView)
 _decode_records: Callable[[bytes], RecordsPage] = canonical_decoder_of(RecordsPage)
@@ -171,7 +169,7 @@ class MemberClient:
         self.recent.keep(self.url + path, answer.body)
         return answer
 
-    async def fetch(
+    async def fetch[T](
         self, path: str, decode: Callable[[bytes], T], data: bytes = b"", **options: Any
     ) -> T:
         """Get a path, or post `data` to it, and decode the answer. For `options`, see `request`."""
@@ -202,7 +200,7 @@ class MemberClient:
         ends_s = now_s() + self.timeout_s + transfer_ms(len(data)) / 1000
         pause_s_max = self.timeout_s + transfer_ms(TLS_RECORD_BYTES) / 1000
 
-        async def in_time(step: Awaitable[T]) -> T:
+        async def in_time[T](step: Awaitable[T]) -> T:
             with contained(silent, self.url):
                 async with asyncio.timeout_at(ends_s):
                     return await step
@@ -276,7 +274,7 @@ def clients_of(
     return [MemberClient.of(http, member, trust) for member in by_name.values()]
 
 
-async def ask_all(
+async def ask_all[ClientT: MemberClient, T](
     clients: Iterable[ClientT],
     ask: Callable[[ClientT], Awaitable[T]],
     is_enough: Callable[[dict[str, T]], object] = lambda _: False,

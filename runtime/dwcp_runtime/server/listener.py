@@ -767,7 +767,7 @@ class Listener:
         for _ in range(_ACCEPTS_MAX):
             try:
                 accepted, peer = listening.accept()
-            except (BlockingIOError, ConnectionError):
+            except BlockingIOError, ConnectionError:
                 return
             except OSError as error:  # for example, the process has too many open files
                 _log.warning("cannot accept connections: %s", error)

@@ -4,7 +4,7 @@ import asyncio
 import time
 from collections.abc import Awaitable
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 REST_S_MAX: Final = 0.5
 """The longest pause in `give_way`.
@@ -13,15 +13,13 @@ That pause grows with the duration of the preceding work. If the process was sus
 during the work, an unlimited pause would last another hour.
 """
 
-_T = TypeVar("_T")
-
 
 def monotonic_ms() -> int:
     """The monotonic clock in whole milliseconds."""
     return int(time.monotonic() * 1000)
 
 
-async def wait_at_most(seconds: float | None, event: Awaitable[_T]) -> _T | None:
+async def wait_at_most[T](seconds: float | None, event: Awaitable[T]) -> T | None:
     """Await `event` and return its result. On a timeout, cancel it and return None."""
     with suppress(TimeoutError):
         async with asyncio.timeout(seconds):

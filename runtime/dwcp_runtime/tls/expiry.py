@@ -87,6 +87,6 @@ def _read(pem: bytes) -> list[_Certificate]:
             end_s = parsed.not_valid_after_utc.timestamp()
             subject = parsed.subject.public_bytes()
             certificates.append(_Certificate(subject, Validity(start_s, end_s)))
-    except (ValueError, x509.InvalidVersion):
+    except ValueError, x509.InvalidVersion:
         return []
     return certificates

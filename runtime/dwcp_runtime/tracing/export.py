@@ -54,7 +54,7 @@ def _flush_at_exit(provider: TracerProvider) -> None:
         provider.shutdown()
 
     thread = threading.Thread(target=flush, name="dwcp-traces", daemon=True)
-    thread.start()  # start it now, because Python 3.12 cannot start a thread during exit
+    thread.start()  # start it now, because Python cannot start a thread during exit
 
     @atexit.register
     def wait() -> None:

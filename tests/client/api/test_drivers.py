@@ -30,7 +30,7 @@ async def directory(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[P
 
 
 def run(program: str, directory: Path, folder: Path) -> None:
-    # Python 3.12 warns about every fork in a process with threads.
+    # Python warns about every fork in a process with threads.
     command = [sys.executable, "-Wignore::DeprecationWarning", PROGRAMS, program, directory]
     done = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (0, ""), done.stderr

@@ -77,7 +77,7 @@ async def reads(devices: Fleet, identity: str, name: str) -> bool:
         return bool(device.doc(name).view())
 
 
-async def harms_done(path: Path) -> AsyncGenerator[str, None]:
+async def harms_done(path: Path) -> AsyncGenerator[str]:
     async with fleet(path, THIEF, VICTIM, "spare", settings=SMALL_QUOTA) as devices:
         wanted = devices.admin.doc("wanted")
         count(wanted)

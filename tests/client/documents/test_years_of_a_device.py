@@ -68,7 +68,9 @@ async def test_restarts_take_no_more_space_and_an_old_clone_loses_nothing(tmp_pa
 
 
 @pytest.mark.slow
-async def test_a_device_that_reaches_too_few_members_is_told_how_many_it_needs(tmp_path: Path) -> None:
+async def test_a_device_that_reaches_too_few_members_is_told_how_many_it_needs(
+    tmp_path: Path,
+) -> None:
     async with fleet(tmp_path, "pump", limits=EAGER) as devices:
         await restart_until_compacted(devices, 1)
         names = [place.name for place in devices.here.tasks.places]

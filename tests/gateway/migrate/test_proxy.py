@@ -62,7 +62,7 @@ class Watching:
         self._answers: asyncio.Queue[pb.WatchResponse] = asyncio.Queue()
         self._reading = asyncio.create_task(self._read(proxy))
 
-    async def _asked(self) -> AsyncGenerator[pb.WatchRequest, None]:
+    async def _asked(self) -> AsyncGenerator[pb.WatchRequest]:
         while True:
             yield await self._requests.get()
 

@@ -10,13 +10,12 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Iterator
 from dataclasses import dataclass
-from typing import Protocol, TypeVar
+from typing import Protocol
 
-State = TypeVar("State", bound=Hashable)
 STATES_MAX = 2_000_000
 
 
-class Model(Protocol[State]):
+class Model[State: Hashable](Protocol):
     """The interface of a searchable model."""
 
     def starts(self) -> Iterable[tuple[str, State]]:
@@ -51,7 +50,7 @@ class Result:
         return "\n".join([head, *steps, f"  =>  {self.violation}"])
 
 
-def search(model: Model[State], states_max: int = STATES_MAX) -> Result:
+def search[State: Hashable](model: Model[State], states_max: int = STATES_MAX) -> Result:
     """Visit all states that `model` can reach, until one has a violation."""
     predecessors: dict[State, State | None] = {}
     level = []
@@ -81,7 +80,7 @@ def search(model: Model[State], states_max: int = STATES_MAX) -> Result:
     return Result(len(predecessors), exhausted=True)
 
 
-def _counterexample(
+def _counterexample[State: Hashable](
     model: Model[State], predecessors: dict[State, State | None], end: State
 ) -> Iterator[str]:
     """Replay the path to `end` with the members' original names."""

@@ -143,7 +143,7 @@ def _restricted(scenario: Scenario, faults: str | None, liars: str | None) -> Sc
         if liars is not None:
             pairs = [] if liars == "none" else [pair.split(":") for pair in liars.split(",")]
             scenario = replace(scenario, liars={int(member): lie for member, lie in pairs})
-    except (ValueError, IndexError):
+    except ValueError, IndexError:
         raise click.UsageError(
             "--faults takes numbers below the seed's count of faults, like 0,2; --liars takes "
             "pairs like 0:silent,3:twins; both take none"

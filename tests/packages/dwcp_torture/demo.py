@@ -21,7 +21,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from dwcp import errors
 from dwcp.client import Client
@@ -46,8 +46,6 @@ START_S_MAX: Final = 120.0
 STEP_S_MAX: Final = 60.0
 SHOPPING_LIST: Final = "shopping"
 SHOPPERS: Final = {"Alice": "apples", "Bob": "bread"}
-
-T = TypeVar("T")
 
 
 class DemoFailedError(Exception):
@@ -229,7 +227,7 @@ async def wait_until(expectation: str, is_met: Callable[[], Awaitable[bool]]) ->
     await wait_for(expectation, is_met, bool)
 
 
-async def wait_for(
+async def wait_for[T](
     expectation: str, read: Callable[[], Awaitable[T]], is_met: Callable[[T], bool]
 ) -> T:
     """Read a value until it meets a condition, and return it. Raises DemoFailedError."""

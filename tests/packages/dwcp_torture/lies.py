@@ -15,7 +15,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
 
@@ -35,13 +35,12 @@ if TYPE_CHECKING:
 
 OutboundHook = Callable[[list[Outbound]], list[Outbound]]
 """Gets the messages for peers, and returns those to send instead."""
-AnyReply = TypeVar("AnyReply", Reply, QueryReply)
 
 
 class ReplyHook(Protocol):
     """Gets a reply before it is signed, and returns the one to sign and send instead."""
 
-    def __call__(self, reply: AnyReply, /) -> AnyReply:
+    def __call__[AnyReply: (Reply, QueryReply)](self, reply: AnyReply, /) -> AnyReply:
         """The reply that the client gets."""
         ...
 
@@ -55,7 +54,7 @@ def honest(outbound: list[Outbound]) -> list[Outbound]:
     return outbound
 
 
-def honest_reply(reply: AnyReply, /) -> AnyReply:
+def honest_reply[AnyReply: (Reply, QueryReply)](reply: AnyReply, /) -> AnyReply:
     """Change nothing."""
     return reply
 
@@ -65,7 +64,7 @@ def silent(_outbound: list[Outbound]) -> list[Outbound]:
     return []
 
 
-def wrong_reply(reply: AnyReply, /) -> AnyReply:
+def wrong_reply[AnyReply: (Reply, QueryReply)](reply: AnyReply, /) -> AnyReply:
     """Return a false result: changed values, and a revision that is too high."""
     results = tuple(falsified(result) for result in decode_results(reply.results))
     return msgspec.structs.replace(
@@ -81,7 +80,7 @@ def bait_for(member: str) -> str:
 def _baited(genesis: EpochRecord, me: int, _signer: Signer) -> tuple[OutboundHook, ReplyHook]:
     bait = bait_for(genesis.members[me].name).encode()
 
-    def forge(reply: AnyReply, /) -> AnyReply:
+    def forge[AnyReply: (Reply, QueryReply)](reply: AnyReply, /) -> AnyReply:
         return msgspec.structs.replace(reply, results=reply.results.replace(bait, bait.upper()))
 
     return honest, forge

@@ -267,7 +267,7 @@ class Ledger:
         while True:
             try:
                 return await send()
-            except (errors.NotExecuted, errors.Indeterminate):
+            except errors.NotExecuted, errors.Indeterminate:
                 self._progress.unanswered()
                 await asyncio.sleep(self._progress.pause_s)
 

@@ -208,7 +208,7 @@ def test_a_flipped_bit_is_detected_or_does_not_change_the_restored_state(backups
         flipped[offset] ^= 1
         try:
             importer = imported(bytes(flipped))
-        except (BackupFaultError, BackupDamagedError):
+        except BackupFaultError, BackupDamagedError:
             continue
         assert importer.origin == imported(data).origin
 

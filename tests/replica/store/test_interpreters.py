@@ -110,7 +110,7 @@ def test_a_planted_dependency_on_the_environment_is_detected(name: str) -> None:
 
 def interpreters() -> list[tuple[str, tuple[str, ...]]]:
     """Other installed Pythons that can run DWCP, each with the paths to our libraries."""
-    names = [f"python3.{minor}" for minor in range(11, 16)]
+    names = [f"python3.{minor}" for minor in range(15, 20)]
     paths = {Path(path).resolve() for name in names if (path := shutil.which(name)) is not None}
     paths |= {Path("/usr/bin") / name for name in names if (Path("/usr/bin") / name).exists()}
     paths |= set(Path.home().glob(".pyenv/versions/*/bin/python3"))
@@ -126,7 +126,8 @@ def interpreters() -> list[tuple[str, tuple[str, ...]]]:
 
 
 def _has_libraries(python: str, libraries: tuple[str, ...]) -> bool:
-    needs = "import msgspec, sortedcontainers, nacl, cryptography"
+    needs = "import sys, msgspec, sortedcontainers, nacl, cryptography"
+    needs += "; sys.exit(sys.version_info < (3, 15))"
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(libraries)}
     result = subprocess.run(
         [python, "-c", needs], capture_output=True, check=False, env=environment

@@ -165,7 +165,7 @@ async def _repeat(call: Callable[[], Awaitable[object]]) -> None:
     while True:
         try:
             await call()
-        except (errors.DWCPError, aiohttp.ClientError):
+        except errors.DWCPError, aiohttp.ClientError:
             await asyncio.sleep(0.5)
 
 

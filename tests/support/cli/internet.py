@@ -7,7 +7,6 @@ they end with their last process.
 
 from __future__ import annotations
 
-import ctypes
 import fcntl
 import heapq
 import os
@@ -24,7 +23,6 @@ from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
-from support.sandbox.host.network import CLONE_NEWNET
 from support.sandbox.shell import run
 
 # From <linux/if_tun.h>.
@@ -45,8 +43,7 @@ class Host:
     """Moves the calling thread into a new namespace. Put `enter` before a command to run there."""
 
     def __init__(self, number: int, stack: ExitStack) -> None:
-        if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNET):
-            raise OSError(ctypes.get_errno(), "cannot create a network namespace")
+        os.unshare(os.CLONE_NEWNET)
         namespace = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
         stack.callback(os.close, namespace)
         self.enter = ["nsenter", f"--net=/proc/{os.getpid()}/fd/{namespace}", "--"]
@@ -62,13 +59,12 @@ class Host:
     @contextmanager
     def visit(self) -> Iterator[None]:
         """The sockets that this thread creates during the block belong to this host."""
-        libc = ctypes.CDLL(None)
         with Path("/proc/thread-self/ns/net").open("rb") as home:
-            assert libc.setns(self._namespace, CLONE_NEWNET) == 0
+            os.setns(self._namespace, os.CLONE_NEWNET)
             try:
                 yield
             finally:
-                assert libc.setns(home.fileno(), CLONE_NEWNET) == 0
+                os.setns(home, os.CLONE_NEWNET)
 
 
 class Internet:

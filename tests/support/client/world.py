@@ -12,7 +12,6 @@ import random
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 import msgspec
 
@@ -43,8 +42,6 @@ from dwcp_replica.store.refusals import Refusal
 from dwcp_replica.store.store import Outcome, Store
 from dwcp_sim.world.memory_records import MemoryRecords
 from support.client.members import Members, results
-
-_T = TypeVar("_T")
 
 START_MS = 1_800_000_000_000
 
@@ -245,7 +242,7 @@ class World:
         self.faults.duplicate = 0.0
         self.faults.reconnect = 0.0
 
-    def _lose_or_duplicate(self, messages: Sequence[_T]) -> list[_T]:
+    def _lose_or_duplicate[T](self, messages: Sequence[T]) -> list[T]:
         passed = []
         for message in messages:
             if self.random.random() >= self.faults.loss:
@@ -254,7 +251,7 @@ class World:
                 passed.append(message)
         return passed
 
-    def _take(self, queue: list[_T]) -> list[_T]:
+    def _take[T](self, queue: list[T]) -> list[T]:
         """Take some messages from the queue, in order unless the network reorders them."""
         if self.faults.reorder:
             self.random.shuffle(queue)

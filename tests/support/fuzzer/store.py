@@ -479,7 +479,7 @@ class Round:
     def admit(self, envelope: Envelope) -> None:
         try:
             body = decode_body(envelope.body)
-        except (msgspec.DecodeError, RecursionError):
+        except msgspec.DecodeError, RecursionError:
             return
         if self.store.check(envelope, body) is None:
             self.store.lookup(envelope, body)

@@ -287,7 +287,7 @@ def fits(info: Any, value: Any) -> bool:
             return type(value) is kind and least <= len(value) <= most
         case types.TupleType():
             is_tuple = type(value) is tuple and len(value) == len(info.item_types)
-            return is_tuple and all(map(fits, info.item_types, value))
+            return is_tuple and all(map(fits, info.item_types, value, strict=True))
         case types.VarTupleType():
             return type(value) is tuple and all(fits(info.item_type, item) for item in value[:1])
         case types.UnionType():

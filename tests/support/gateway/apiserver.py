@@ -82,7 +82,7 @@ class Api:
         try:
             async with self.http.get("/readyz", timeout=aiohttp.ClientTimeout(5)) as answer:
                 return answer.status == 200
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             return False
 
     async def call(self, method: str, path: str, body: object = None) -> Any:

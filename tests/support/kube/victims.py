@@ -22,7 +22,7 @@ def _find(*words: str) -> list[psutil.Process]:
         try:
             line = process.cmdline()
             cgroups = _cgroups(process)
-        except (psutil.Error, OSError):
+        except psutil.Error, OSError:
             continue
         spans = (line[i : i + len(words)] for i in range(len(line)))
         is_in_pod = sandbox_cgroup in cgroups and "/kubepods/" in cgroups

@@ -147,9 +147,7 @@ class Load:
             except errors.DWCPError:
                 await asyncio.sleep(TICK_S)
 
-    async def _answers(
-        self, channel: GrpcChannel, start: int
-    ) -> AsyncGenerator[pb.WatchResponse, None]:
+    async def _answers(self, channel: GrpcChannel, start: int) -> AsyncGenerator[pb.WatchResponse]:
         """Yield watch responses until the watch is compacted. Raises errors.DWCPError."""
         create = pb.WatchCreateRequest(key=PREFIX, range_end=PREFIX_END, start_revision=start)
         request = single_request(pb.WatchRequest(create_request=create))

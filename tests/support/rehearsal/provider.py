@@ -45,6 +45,8 @@ NEW_NODES: Final = ("node-5", "node-6", "node-7")
 POD_USER: Final = "65532"
 IMAGE: Final = "localhost/dwcp:current"
 PREVIOUS_IMAGE: Final = "localhost/dwcp:previous"
+PREVIOUS_PYTHON: Final = "3.14"
+"""Some locked libraries of the previous release have no wheels for a newer Python."""
 SHOP_LOCK: Final = product.ROOT / "tests/support/peers/environments/shop.txt"
 SHOP_LIBRARIES: Final = (
     "blinker",
@@ -96,7 +98,8 @@ class Provider:
         dockerfile = source / "Dockerfile"
         locks = sorted(source.glob("tools/requirements*.txt"))
         used_locks = [lock for lock in locks if lock.name in dockerfile.read_text()]
-        return Images(self.sandbox.cache).build(PREVIOUS_IMAGE, dockerfile, source, used_locks, {})
+        images = Images(self.sandbox.cache, PREVIOUS_PYTHON)
+        return images.build(PREVIOUS_IMAGE, dockerfile, source, used_locks, {})
 
     def operator_file(self, image: str) -> str:
         """The file that installs the operator, as the release of this image generates it."""

@@ -102,13 +102,13 @@ def _make(finished: Path, cache: Path) -> None:
         (draft / "server").rename(draft / "etcd")
 
 
-def conda_install(packages: Collection[str], prefix: Path) -> None:
+def conda_install(packages: Collection[str], prefix: Path, *flags: str) -> None:
     """Install packages of conda-forge (NAME=VERSION) into a new directory. Raises SandboxError."""
     if shutil.which("micromamba") is None:
         raise SandboxError(
             f"install micromamba (https://mamba.readthedocs.io): it fetches {', '.join(packages)}"
         )
-    options = ("--yes", "--quiet", "--override-channels", "--channel", "conda-forge")
+    options = ("--yes", "--quiet", "--override-channels", "--channel", "conda-forge", *flags)
     run(["micromamba", "create", *options, "--prefix", prefix, *packages], timeout_s=TIMEOUT_S)
 
 

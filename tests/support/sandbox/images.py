@@ -18,13 +18,13 @@ from pathlib import Path
 from typing import Any
 
 from support.sandbox import wheels
+from support.sandbox.binaries import conda_install
 from support.sandbox.components import dns, node
 from support.sandbox.host.packages import extend_path, require_root
-from support.sandbox.shell import CommandError, SandboxError, exclusive, run, step
+from support.sandbox.shell import CommandError, exclusive, run, step
 
-BASE_IMAGE = "localhost/dwcp-base:trixie"
 BASE_SUITE = "trixie"
-BASE_PACKAGES = ("python3", "python3-venv", "ca-certificates")
+BASE_PACKAGES = ("ca-certificates",)
 BASE_LABEL = "dev.dwcp.sandbox.base"
 BUILD_TIMEOUT_S = 1800.0
 COMPRESSION = ("--compression-format", "zstd", "--compression-level", "1")  # half of gzip's time
@@ -33,7 +33,7 @@ PROBE_IMAGE = "localhost/sandbox/probe:1"
 # Image -> the program that is all it holds.
 COMPONENT_IMAGES = {node.PAUSE_IMAGE: "pause", dns.IMAGE: "coredns", PROBE_IMAGE: "probe"}
 
-# Not needed to run a program; 145 MB of 269.
+# Not needed to run a program.
 BASE_TRIMMED = (
     "var/cache/apt",
     "var/lib/apt/lists",
@@ -43,14 +43,18 @@ BASE_TRIMMED = (
     "usr/share/info",
     "usr/share/locale",
     "usr/share/lintian",
+    "usr/local/include",
+    "usr/local/share/terminfo",
 )
 
 
 class Images:
     """Image builds that keep their state in one cache directory."""
 
-    def __init__(self, cache: Path) -> None:
+    def __init__(self, cache: Path, python: str = wheels.PYTHON) -> None:
         self._cache = cache
+        self._python = python
+        self._base_image = f"localhost/dwcp-base:{python}"
         self._store = cache / "buildah"
 
     @property
@@ -96,26 +100,31 @@ class Images:
 
     def base(self) -> str:
         """Make sure that the base image is in buildah's store, and return its name."""
-        key = base_key()
+        key = base_key(self._python)
         if self._base_key_in_store() == key:
-            return BASE_IMAGE
+            return self._base_image
         archive = self._cache / f"base-{BASE_SUITE}-{key}.tar"
         with exclusive(self._cache):
             if not archive.exists():
-                with step(f"Debian {BASE_SUITE} with Python {wheels.PYTHON}"):
-                    _debootstrap(archive)
-        with step(f"image {BASE_IMAGE}"), tempfile.TemporaryDirectory(dir=self._cache) as context:
+                with step(f"Debian {BASE_SUITE} with Python {self._python}"):
+                    _debootstrap(archive, self._python)
+        with (
+            step(f"image {self._base_image}"),
+            tempfile.TemporaryDirectory(dir=self._cache) as context,
+        ):
             os.link(archive, Path(context) / "base.tar")
             dockerfile = Path(context) / "Dockerfile"
             label = f"LABEL {BASE_LABEL}={key}"
             dockerfile.write_text(f"FROM scratch\nADD base.tar /\nENV LANG=C.UTF-8\n{label}\n")
-            self._bud(BASE_IMAGE, dockerfile, Path(context))
-        return BASE_IMAGE
+            self._bud(self._base_image, dockerfile, Path(context))
+        return self._base_image
 
     def _base_key_in_store(self) -> str:
         label = '{{index .OCIv1.Config.Labels "' + BASE_LABEL + '"}}'
         try:
-            return self._buildah("inspect", "--type=image", "--format", label, BASE_IMAGE).strip()
+            return self._buildah(
+                "inspect", "--type=image", "--format", label, self._base_image
+            ).strip()
         except CommandError:
             return ""
 
@@ -153,7 +162,7 @@ class Images:
         for name, value in values.items():
             options += ["--build-arg", f"{name}={value}"]
         if requirements:
-            directory = wheels.ensure(self._cache / "wheels", requirements)
+            directory = wheels.ensure(self._cache / "wheels", requirements, self._python)
             options += ["--build-context", f"wheels={directory}"]
         return options
 
@@ -177,12 +186,12 @@ def _digest(text: str) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:6]
 
 
-def base_key() -> str:
+def base_key(python: str) -> str:
     """Changes with whatever decides the content of the base image."""
-    return _digest(f"{BASE_SUITE} {BASE_PACKAGES} {BASE_TRIMMED} 2")
+    return _digest(f"{BASE_SUITE} {BASE_PACKAGES} {BASE_TRIMMED} {python}")
 
 
-def _debootstrap(archive: Path) -> None:
+def _debootstrap(archive: Path, python: str) -> None:
     """Make a root file system with debootstrap and keep it as a tar file.
 
     The mirror is debootstrap's default; $DWCP_SANDBOX_DEBIAN_MIRROR names another.
@@ -197,14 +206,17 @@ def _debootstrap(archive: Path) -> None:
         options = ["--variant=minbase", f"--include={','.join(BASE_PACKAGES)}"]
         where = [] if mirror is None else [mirror]
         run(["debootstrap", *options, BASE_SUITE, root, *where], timeout_s=BUILD_TIMEOUT_S)
+        # Debian's Python is too old. The official images also have theirs in /usr/local.
+        shutil.rmtree(root / "usr/local")
+        conda_install([f"python={python}"], root / "usr/local", "--relocate-prefix=/usr/local")
         _trim(root)
         run(["tar", "--numeric-owner", "-C", root, "-cf", draft, "."], timeout_s=BUILD_TIMEOUT_S)
     draft.replace(archive)
 
 
 def _trim(root: Path) -> None:
-    """Empty what a program does not need, and offer `python`, as the python images do."""
-    for bytecode in list((root / f"usr/lib/python{wheels.PYTHON}").rglob("__pycache__")):
+    """Empty what a program does not need. The official images also have no bytecode."""
+    for bytecode in list((root / "usr/local/lib").rglob("__pycache__")):
         shutil.rmtree(bytecode)
     for name in BASE_TRIMMED:
         for path in (root / name).iterdir():
@@ -212,8 +224,3 @@ def _trim(root: Path) -> None:
                 shutil.rmtree(path)
             else:
                 path.unlink()
-    python = next((root / "usr/bin").glob(f"python{wheels.PYTHON}"), None)
-    if python is None:
-        raise SandboxError(f"Debian {BASE_SUITE} has no Python {wheels.PYTHON}: see wheels.PYTHON")
-    for name in ("python", "python3"):
-        (root / "usr/local/bin" / name).symlink_to(Path("../../bin") / python.name)

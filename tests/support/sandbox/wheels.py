@@ -2,7 +2,7 @@
 
 The requirements must be complete (every package named, as in a lock file), because dependencies
 are not followed. Environment markers are judged by the Python that runs this; a lock whose
-markers tell Python 3.13 from it must be downloaded with Python 3.13.
+markers tell the image's Python from it must be downloaded with the image's version.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from pathlib import Path
 
 from support.sandbox.shell import CommandError, SandboxError, draft_directory, exclusive, run, step
 
-PYTHON = "3.13"
+PYTHON = "3.15"
 GLIBC_MINOR = 41  # Debian trixie
 GLIBC_MINOR_OLDEST = 5  # the oldest that a manylinux tag names
 MOUNT_POINT = "/wheels"
@@ -29,33 +29,33 @@ def platform_tags(machine: str) -> list[str]:
     return [*tags, f"manylinux2014_{machine}", f"linux_{machine}"]
 
 
-def cache_key(contents: Sequence[bytes]) -> str:
+def cache_key(contents: Sequence[bytes], python: str) -> str:
     """Changes with the requirements, in whatever order they are named, and the target."""
-    digest = hashlib.sha256(f"{PYTHON} {platform.machine()}".encode())
+    digest = hashlib.sha256(f"{python} {platform.machine()}".encode())
     for content in sorted(contents):
         digest.update(hashlib.sha256(content).digest())
     return digest.hexdigest()[:12]
 
 
-def ensure(cache: Path, requirements: Sequence[Path]) -> Path:
+def ensure(cache: Path, requirements: Sequence[Path], python: str = PYTHON) -> Path:
     """Return a directory with a wheel for each requirement, after a download if need be."""
     for path in requirements:
         if not path.exists():
             raise SandboxError(f"there is no {path}: name existing files with --requirements")
-    finished = cache / cache_key([path.read_bytes() for path in requirements])
+    finished = cache / cache_key([path.read_bytes() for path in requirements], python)
     with exclusive(cache):
         if not finished.exists():
-            with step(f"wheels for Python {PYTHON}"), draft_directory(finished) as draft:
+            with step(f"wheels for Python {python}"), draft_directory(finished) as draft:
                 for path in requirements:
-                    _download(path, draft)
+                    _download(path, draft, python)
     return finished
 
 
-def _download(requirements: Path, target: Path) -> None:
+def _download(requirements: Path, target: Path, python: str) -> None:
     command: list[str | Path] = [sys.executable, "-m", "pip", "download", "--quiet"]
     command += ["--no-deps", "--only-binary", ":all:", "--requirement", requirements]
-    command += ["--dest", target, "--python-version", PYTHON, "--implementation", "cp"]
-    for abi in (f"cp{PYTHON.replace('.', '')}", "abi3", "none"):
+    command += ["--dest", target, "--python-version", python, "--implementation", "cp"]
+    for abi in (f"cp{python.replace('.', '')}", "abi3", "none"):
         command += ["--abi", abi]
     for tag in platform_tags(platform.machine()):
         command += ["--platform", tag]
@@ -64,6 +64,6 @@ def _download(requirements: Path, target: Path) -> None:
         run(command, env=env, timeout_s=DOWNLOAD_TIMEOUT_S)
     except CommandError as error:
         raise SandboxError(
-            f"{error}\nevery requirement needs a wheel for Python {PYTHON} (or of pure Python): "
+            f"{error}\nevery requirement needs a wheel for Python {python} (or of pure Python): "
             "choose a version that has one"
         ) from error

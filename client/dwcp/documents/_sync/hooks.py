@@ -11,7 +11,7 @@ import asyncio
 import ssl
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from dwcp._session.reply_checker import ReplyChecker
 from dwcp.connections.place import Place
@@ -24,15 +24,13 @@ from dwcp_protocol.messages.signing import Signer, Verifier
 from dwcp_runtime.files.client_directory import DeviceName
 from dwcp_runtime.tls.trust import Trust
 
-_Response = TypeVar("_Response")
-
 
 class Ask(Protocol):
     """Sends one request to the cluster, and waits for the verified result. See Driver.ask."""
 
-    async def __call__(
-        self, operation: Operation, kind: type[_Response], timeout_ms: int
-    ) -> tuple[Header, _Response]:
+    async def __call__[Response](
+        self, operation: Operation, kind: type[Response], timeout_ms: int
+    ) -> tuple[Header, Response]:
         """Return the operation's result. Raises DWCPError."""
         ...
 

@@ -46,7 +46,7 @@ CREATE TABLE copies (volume INTEGER, key BLOB, hash BLOB, size INTEGER, PRIMARY 
 
 _RANGE_RECORDS_MAX: Final = RANGE_SIZE_MAX // RECORD_EXTRA_BYTES
 
-RecordStream = Generator[tuple[bytes, bytes], None, None]
+RecordStream = Generator[tuple[bytes, bytes]]
 
 
 class StatePool:
@@ -119,7 +119,7 @@ class StatePool:
             ranges.append(computed)
         return RangeTable(ranges, [range_hash(range_) for range_ in ranges])
 
-    def read(self, table: RangeTable) -> Generator[list[tuple[bytes, bytes]], None, None]:
+    def read(self, table: RangeTable) -> Generator[list[tuple[bytes, bytes]]]:
         """Yield each range's records in key order. Raises BackupFaultError if one is missing."""
         total_bytes = sum(map(_data_bytes, table.ranges))
         done_bytes = 0

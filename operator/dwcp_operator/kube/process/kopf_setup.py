@@ -11,7 +11,7 @@ import itertools
 import time
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import kopf
 
@@ -25,8 +25,6 @@ CANCEL_S: Final = 2.0
 QUIET_S_MIN: Final = 0.5
 QUIET_S_PER_OBJECT: Final = 0.001
 FIRST_LISTS_S_MAX: Final = 30.0
-
-Handler = TypeVar("Handler", bound=Callable[..., Any])
 
 
 def configure(settings: kopf.OperatorSettings) -> None:
@@ -80,7 +78,9 @@ class FirstLists:
         self._arrived.set()
 
 
-def for_each(decorator: Callable[..., Any], *kinds: Kind) -> Callable[[Handler], Handler]:
+def for_each[Handler: Callable[..., Any]](
+    decorator: Callable[..., Any], *kinds: Kind
+) -> Callable[[Handler], Handler]:
     """Apply one of kopf's decorators once for each kind."""
 
     def register(handler: Handler) -> Handler:
@@ -91,7 +91,9 @@ def for_each(decorator: Callable[..., Any], *kinds: Kind) -> Callable[[Handler],
     return register
 
 
-def daemon_without_finalizer(kind: Kind) -> Callable[[Handler], Handler]:
+def daemon_without_finalizer[Handler: Callable[..., Any]](
+    kind: Kind,
+) -> Callable[[Handler], Handler]:
     """Like `@kopf.daemon`, but add no finalizer to the resource.
 
     With a finalizer, nobody could delete a cluster or its namespace while the operator is down.

@@ -28,7 +28,7 @@ from collections.abc import Callable, Collection, Coroutine, Hashable
 from concurrent.futures import Future, InvalidStateError, ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol
 
 from msgspec import structs
 
@@ -74,7 +74,6 @@ STOP_S_MAX: Final = 5.0
 _LOG: Final = "log"
 _BACKUPS: Final = "backups"
 
-T = TypeVar("T")
 _log = logging.getLogger(__name__)
 
 
@@ -472,7 +471,9 @@ class DocumentThread:
         if self.queue.put(owner, job, size_bytes, fleet):
             _post(self._loop, self._queued.set)
 
-    async def _run_in_turn(self, owner: Hashable, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    async def _run_in_turn[T](
+        self, owner: Hashable, work: Callable[[], Coroutine[Any, Any, T]]
+    ) -> T:
         """Queue a coroutine for the documents' loop, and wait for its result.
 
         Raises DocumentsBusyError if the owner's share of the queue is full.
@@ -563,7 +564,7 @@ def _post(loop: asyncio.AbstractEventLoop, call: Callable[..., object], *args: A
         loop.call_soon_threadsafe(call, *args)
 
 
-def _pass_on(answer: Future[T], task: asyncio.Task[T]) -> None:
+def _pass_on[T](answer: Future[T], task: asyncio.Task[T]) -> None:
     with suppress(InvalidStateError):  # the caller has gone
         if task.cancelled():
             answer.set_exception(DocumentsBusyError())

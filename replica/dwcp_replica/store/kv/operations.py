@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, Generic, TypedDict, TypeVar, get_args
+from typing import Any, Final, TypedDict, get_args
 
 import msgspec
 
@@ -38,9 +38,6 @@ from dwcp_replica.store.kv.ranges import Ranges
 from dwcp_replica.store.kv.tables import Tables
 from dwcp_replica.store.layout import NO_CHANGE, clamped
 from dwcp_replica.store.meter import WorkMeter
-
-_Request = TypeVar("_Request")
-_Response = TypeVar("_Response")
 
 
 class AuditFields(TypedDict, total=False):
@@ -75,11 +72,11 @@ def _no_fields(*_: object) -> AuditFields:
 
 
 @dataclass(frozen=True, slots=True)
-class OperationRules(Generic[_Request, _Response]):
+class OperationRules[Request, Response]:
     """Everything that the store knows about one kind of operation."""
 
-    kind: type[_Request]
-    execute: Callable[[Tables, _Request, int, bytes], _Response | Failure] | None
+    kind: type[Request]
+    execute: Callable[[Tables, Request, int, bytes], Response | Failure] | None
     """Executes a request.
 
     The last two arguments are the size limit for the answer, and the client's public key.
@@ -87,22 +84,22 @@ class OperationRules(Generic[_Request, _Response]):
     This field is None if store.py or member_operations.py executes the operation. Such a row exists
     only for its `audit` field.
     """
-    who: Callable[[AccessTable, Caller, _Request], bool] = _admins
+    who: Callable[[AccessTable, Caller, Request], bool] = _admins
     """Decides whether a client may send the request."""
-    check: Callable[[_Request, WorkMeter], Failure | None] | None = None
+    check: Callable[[Request, WorkMeter], Failure | None] | None = None
     """Validates the request itself, without looking at the store's content."""
     adds_data: bool = False
     """True if the operation can be refused for exceeding a quota."""
     despite_corrupt: bool = False
     """True if the operation is allowed during the CORRUPT alarm. Reads are always allowed."""
-    answer_bytes: Callable[[Tables, _Response], int] = _versions_bytes
+    answer_bytes: Callable[[Tables, Response], int] = _versions_bytes
     """Measures a response. The default adds up the sizes of the returned keys and values."""
     returns_settings: bool = False
     """True if the response is measured by encoding it. `answer_bytes` is then ignored.
 
     Encoding is slow, so set this only for infrequent operations, such as reading settings.
     """
-    audit: Callable[[_Request, Result], AuditFields] | None = _no_fields
+    audit: Callable[[Request, Result], AuditFields] | None = _no_fields
     """Describes a write for the audit trail. This field is None if the operation is not audited.
 
     Each change to a key is audited automatically, through the list `tables.keys.changed`. So this

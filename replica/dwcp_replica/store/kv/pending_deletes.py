@@ -43,7 +43,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from heapq import merge
 from itertools import chain, islice, takewhile
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec import Struct
 from sortedcontainers import SortedDict, SortedList, SortedSet
@@ -83,7 +83,6 @@ from dwcp_replica.store.undo import UndoRecords
 _KEY_STARTS: Final = {LIVE: 1, DEAD: 1, ATTACHED: 9}
 """For each kind of record, the offset of the client's key within the record key."""
 _EVENT_KEY_BYTES: Final = len(event_key(0, 0))
-_Item = TypeVar("_Item", bound=bytes | tuple[bytes, bytes])
 
 
 class _List(Struct, array_like=True, gc=False):
@@ -291,9 +290,9 @@ class KeyRecords:
         keys = self._large.irange(low[1:], end, inclusive=(True, False), reverse=reverse)
         return next((LIVE + key for key in keys), b"")
 
-    def _visible(
-        self, read: Callable[..., Iterator[_Item]], low: bytes, high: bytes, **order: bool
-    ) -> Iterator[_Item]:
+    def _visible[Item: bytes | tuple[bytes, bytes]](
+        self, read: Callable[..., Iterator[Item]], low: bytes, high: bytes, **order: bool
+    ) -> Iterator[Item]:
         """Read Live records or attachments, and skip the hidden ones."""
         start = _KEY_STARTS[low[:1]]
         pending = self._pending

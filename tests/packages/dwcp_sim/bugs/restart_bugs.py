@@ -96,7 +96,8 @@ def mute_is_ignored(patches: Patches) -> None:
     original = Replica.__init__
 
     def init(self: Replica, **given: Any) -> None:
-        original(self, **(given | {"mute": None}))
+        given["mute"] = None
+        original(self, **given)
 
     patches.set(Replica, "__init__", init)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -45,7 +45,6 @@ from dwcp_sim.world.clock import WALL_START_MS
 from dwcp_sim.world.crypto import HashSigner, HashVerifier, genesis_of
 
 MEMBERS: Final = 4
-Message = TypeVar("Message")
 
 
 class SceneBuilder:
@@ -326,7 +325,7 @@ class SceneBuilder:
             votes.append(SlotVote(0, view, value, phase, me, self.signers[me].sign(signed)))
         return votes
 
-    def message(self, number: int, kind: type[Message]) -> Message:
+    def message[Message](self, number: int, kind: type[Message]) -> Message:
         """The message with this number, which must be of this kind."""
         cause = self.engines.causes[number]
         assert isinstance(cause, FromPeer), "the input is a message"

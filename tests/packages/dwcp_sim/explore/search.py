@@ -17,7 +17,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from dwcp_sim.explore.engines import Engines, Restart
 from dwcp_sim.explore.invariants import EngineSummary, violated_invariant
@@ -26,7 +25,6 @@ State = tuple[int, ...]
 """The state of the cluster: the number of each engine's state."""
 Transition = tuple[str | int, ...]
 """How one state was reached from another: inputs by number, or descriptions."""
-Node = TypeVar("Node")
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,7 +142,7 @@ class InvariantChecker:
         return number
 
 
-class Search(Generic[Node]):
+class Search[Node]:
     """The states found so far, how each was reached, and the broken guarantee, if any."""
 
     def __init__(self, cluster: SearchCluster, bound: Bound, first: Node) -> None:

@@ -5,16 +5,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import cache
 from random import Random
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
-Value = TypeVar("Value")
 DEPTH_MAX: Final = 8
 """At a greater depth, the lists of a random message are as short as possible."""
 
 
-def mutated(message: Value, random: Random) -> Value:
+def mutated[Value](message: Value, random: Random) -> Value:
     """Copy a message and change one of its fields to another value of the same type."""
     changed = _change(message, random)
     assert type(changed) is type(message), "a mutation keeps the type"

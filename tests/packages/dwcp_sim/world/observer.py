@@ -2,42 +2,37 @@
 
 from __future__ import annotations
 
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from dwcp_protocol.cluster.peer import PeerMessage
 from dwcp_protocol.messages.query import Read
 from dwcp_replica.consensus.effects import Event, Record
 from dwcp_replica.store.store import Outcome
 
-Host_contra = TypeVar("Host_contra", contravariant=True)
-"""The simulated member that reports (world/host.py)."""
 
+class Observer[Host](Protocol):
+    """Receives the reports of all members. `Host` is the simulated member (world/host.py)."""
 
-class Observer(Protocol[Host_contra]):
-    """Receives the reports of all members."""
-
-    def started(self, host: Host_contra) -> None:
+    def started(self, host: Host) -> None:
         """A member has started."""
 
-    def durable(self, host: Host_contra, record: Record) -> None:
+    def durable(self, host: Host, record: Record) -> None:
         """A member has synced a record."""
 
-    def sent(self, host: Host_contra, message: PeerMessage) -> None:
+    def sent(self, host: Host, message: PeerMessage) -> None:
         """A member sends a message."""
 
-    def executed(
-        self, host: Host_contra, index: int, hash_: bytes, outcomes: tuple[Outcome, ...]
-    ) -> None:
+    def executed(self, host: Host, index: int, hash_: bytes, outcomes: tuple[Outcome, ...]) -> None:
         """A member has executed an entry."""
 
-    def answered(self, host: Host_contra, operations: tuple[Read, ...]) -> None:
+    def answered(self, host: Host, operations: tuple[Read, ...]) -> None:
         """A member answers a fast read."""
 
-    def restored(self, host: Host_contra, index: int, state: bytes) -> None:
+    def restored(self, host: Host, index: int, state: bytes) -> None:
         """A member has fetched the state at a checkpoint."""
 
-    def digested(self, host: Host_contra, index: int, state: bytes) -> None:
+    def digested(self, host: Host, index: int, state: bytes) -> None:
         """A member has computed the digest of its state at a checkpoint."""
 
-    def event(self, host: Host_contra, event: Event) -> None:
+    def event(self, host: Host, event: Event) -> None:
         """A member's engine reports an event."""

@@ -168,7 +168,7 @@ class PeerLinks:
             return
         try:
             message = decode_message(encode_message(out.message))
-        except (msgspec.DecodeError, msgspec.ValidationError, OverflowError):
+        except msgspec.DecodeError, msgspec.ValidationError, OverflowError:
             return
         delay_ms = host.liar.delay_ms(message)
         if delay_ms:

@@ -168,7 +168,7 @@ async def test_a_member_accepts_no_forged_edit_from_mutated_frames(
             changed = mutated(frame, draw)
             try:
                 message = decode_client_gossip(changed)
-            except (msgspec.DecodeError, RecursionError):
+            except msgspec.DecodeError, RecursionError:
                 continue
             decoded += 1
             member.take(hostile_link, message, len(changed))
@@ -202,7 +202,7 @@ async def test_a_client_accepts_no_forged_edit_or_receipt_from_mutated_frames(ki
     for _ in range(FRAMES):
         try:
             message = decode_replica_gossip(mutated(frame, draw))
-        except (msgspec.DecodeError, RecursionError):
+        except msgspec.DecodeError, RecursionError:
             continue
         decoded += 1
         documents.on_message(1, message)

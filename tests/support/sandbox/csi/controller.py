@@ -79,7 +79,7 @@ class Controller:
     def _retrying(self) -> Iterator[None]:
         try:
             yield
-        except (OSError, HTTPException, SandboxError):
+        except OSError, HTTPException, SandboxError:
             log.exception("will try again")
             self._wake_at(time.monotonic() + RETRY_S)
 

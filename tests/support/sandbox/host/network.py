@@ -7,13 +7,11 @@ outside are unreachable at once, rather than after a timeout.
 
 from __future__ import annotations
 
-import ctypes
 import os
 import socket
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TypeVar
 
 from support.sandbox.layout import (
     IPV4,
@@ -24,9 +22,6 @@ from support.sandbox.layout import (
     Node,
 )
 from support.sandbox.shell import CommandError, SandboxError, run
-
-CLONE_NEWNET = 0x40000000  # <sched.h>; os.setns exists only from Python 3.12
-T = TypeVar("T")
 
 # Forwarding joins the bridges; without bridge-nf-call, an answer between two pods of one node
 # would pass the bridge below the rules that undo the Service's address translation.
@@ -95,7 +90,7 @@ def pids_inside(layout: Layout) -> list[int]:
     return [int(word) for word in run(["ip", "netns", "pids", layout.name]).split()]
 
 
-def inside(layout: Layout, action: Callable[[], T]) -> T:
+def inside[T](layout: Layout, action: Callable[[], T]) -> T:
     """Call `action` on a thread that is inside the namespace, and return what it returns.
 
     Only that thread enters. A socket that it makes stays in the namespace, and works from
@@ -104,18 +99,11 @@ def inside(layout: Layout, action: Callable[[], T]) -> T:
 
     def enter_and_call() -> T:
         with layout.namespace_file.open("rb") as file:
-            _setns(file.fileno())
+            os.setns(file, os.CLONE_NEWNET)
         return action()
 
     with ThreadPoolExecutor(max_workers=1) as pool:
         return pool.submit(enter_and_call).result()
-
-
-def _setns(descriptor: int) -> None:
-    libc = ctypes.CDLL(None, use_errno=True)
-    if libc.setns(descriptor, CLONE_NEWNET) != 0:
-        number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number), "setns")
 
 
 def connect(layout: Layout, host: str, port: int, timeout_s: float = 5.0) -> socket.socket:
