@@ -294,10 +294,3 @@ def _sysctl(name: str, *arguments: int) -> bytes:
     if failed or not any(value.raw):
         raise OSError(f"cannot read {name} from the kernel")
     return value.raw[: size.value]
-
-
-def abort_transport(transport: asyncio.WriteTransport) -> None:
-    """Close a transport at once, even if it is closing or closed."""
-    # Python 3.11.2 raises AttributeError if both sides have already closed a TLS transport.
-    with suppress(AttributeError):
-        transport.abort()

@@ -35,7 +35,6 @@ from dwcp_gateway.services.methods import METHODS
 from dwcp_protocol.messages.codes import Code
 from dwcp_runtime import system
 from dwcp_runtime.net import dial
-from dwcp_runtime.system import abort_transport
 
 CONNECT_S: Final = 2.0
 CALLS_MAX: Final = 2**29
@@ -122,7 +121,7 @@ class ClientConnection(Http2Connection):
     def abort(self) -> None:
         """Close at once. A normal TLS shutdown would wait for the server to close its side."""
         if self._is_connected:
-            abort_transport(self.transport)
+            self.transport.abort()
 
     @property
     def usable(self) -> bool:

@@ -33,7 +33,6 @@ from urllib.parse import urlsplit
 from aiohappyeyeballs import AddrInfoType, addr_to_addr_infos, start_connection
 
 from dwcp_runtime.net.resolve import OVERDUE_S, dns_problem, is_new, look_up, lookup_problem
-from dwcp_runtime.system import abort_transport
 
 HEAD_START_S: Final = 0.25
 ATTEMPT_DELAY_S: Final = 0.25
@@ -286,10 +285,10 @@ class _Handshake(asyncio.Protocol):
             )
         except BaseException:
             if self._transport is not None:
-                abort_transport(self._transport)  # a normal TLS close would wait for the server
+                self._transport.abort()  # a normal TLS close would wait for the server
             raise
         if self.protocol is None:
-            abort_transport(transport)
+            transport.abort()
             raise WrongCertificateError(self._shown) if self._shown else ConnectionResetError
         return transport
 

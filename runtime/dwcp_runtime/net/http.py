@@ -20,7 +20,6 @@ from aiohttp.http import HttpProcessingError
 
 from dwcp_runtime import system
 from dwcp_runtime.net import dial
-from dwcp_runtime.system import abort_transport
 from dwcp_runtime.tls.trust import client_context
 
 SLICE_BYTES: Final = 8192
@@ -93,7 +92,7 @@ class Connector(aiohttp.BaseConnector):
     async def close(self, **options: Any) -> None:
         """Abort all connections, including those that are closing."""
         while self.connected:
-            abort_transport(self.connected.pop().kept_transport)
+            self.connected.pop().kept_transport.abort()
         await super().close(**options)
 
 
@@ -153,7 +152,7 @@ class _Handler(ResponseHandler):
         self._is_ended = True
         self.force_close()
         if self.transport is not None:
-            abort_transport(self.transport)
+            self.transport.abort()
 
 
 def open_session(connector: Connector | None = None, **options: Any) -> aiohttp.ClientSession:

@@ -22,7 +22,6 @@ from dwcp_protocol.messages.constants import MAX_FRAME_BYTES
 from dwcp_runtime import system
 from dwcp_runtime.net import dial, frame_rules
 from dwcp_runtime.net.frame_rules import FrameError
-from dwcp_runtime.system import abort_transport
 from dwcp_runtime.tls.trust import client_context
 
 HEARTBEAT_S: Final = 10.0
@@ -166,7 +165,7 @@ class WebSocket(asyncio.Protocol):
 
     def _abort(self) -> None:
         if self._transport is not None:
-            abort_transport(self._transport)
+            self._transport.abort()
 
     def _heartbeat(self) -> None:
         self._silent_heartbeats += 1

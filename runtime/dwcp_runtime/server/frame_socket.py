@@ -34,7 +34,7 @@ from websockets.frames import Close, Frame, Opcode
 from dwcp_runtime.net import frame_rules
 from dwcp_runtime.net.frame_rules import FrameError
 from dwcp_runtime.net.http import Connector, open_session
-from dwcp_runtime.system import abort_transport, prefer_bbr
+from dwcp_runtime.system import prefer_bbr
 
 HELLO_BYTES_MAX: Final = 512
 """The limit for a connection's first frame."""
@@ -155,7 +155,7 @@ class FrameSocket(asyncio.Protocol):
         self._is_closing = True
         if self.error is None:
             self.error = error
-        abort_transport(self.transport)
+        self.transport.abort()
 
     def _heartbeat(self) -> None:
         self._silent_heartbeats = 0 if self._is_paused else self._silent_heartbeats + 1
