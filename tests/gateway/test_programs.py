@@ -145,7 +145,7 @@ def test_the_nodejs_client_works(endpoint: Endpoint, tell: Tell) -> None:
 
 
 def test_javas_jetcd_works(endpoint: Endpoint, tell: Tell) -> None:
-    command = ("java", "-cp", f"{java_with('jetcd')}/*", PROGRAMS / "Jetcd.java")
+    command = ("java", "--source", "25", "-cp", f"{java_with('jetcd')}/*", PROGRAMS / "Jetcd.java")
     check(tell, "jetcd (Java)", endpoint.use(*command, f"http://{endpoint.address}"))
 
 

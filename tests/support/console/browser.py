@@ -66,7 +66,7 @@ def page(context: BrowserContext) -> Iterator[Page]:
 def packages() -> Path:
     """Install the page's packages from its lock file."""
     if shutil.which("npm") is None:
-        _missing("npm isn't installed: apt-get install nodejs npm")
+        _missing("npm isn't installed: install Node.js 26")
     modules = SOURCES / "node_modules"
     wanted = json.loads((SOURCES / "package.json").read_text())["devDependencies"]
     if not all((modules / name).is_dir() for name in wanted):

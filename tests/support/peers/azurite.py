@@ -25,7 +25,7 @@ def azurite(root: Path, token: str) -> Iterator[str]:
     """Run the emulator, and create the container with an access token. Yields the endpoint."""
     certify(root)
     port = free_port()
-    program = node_with("azurite@3.35.0") / "node_modules/.bin/azurite-blob"
+    program = node_with("azurite@3.38.0") / "node_modules/.bin/azurite-blob"
     options = (
         f"--blobHost 127.0.0.1 --blobPort {port} --inMemoryPersistence --disableTelemetry "
         "--oauth basic --cert tls.crt --key tls.key"

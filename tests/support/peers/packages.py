@@ -16,11 +16,10 @@ from support.peers.build import cache_key
 from support.sandbox.binaries import conda_install
 from support.sandbox.host.packages import install
 from support.sandbox.layout import default_cache
-from support.sandbox.shell import exclusive, run, step
+from support.sandbox.shell import SandboxError, exclusive, run, step
 
 HERE = Path(__file__).parent
 INSTALL_TIMEOUT_S = 600.0
-RUST = "rust=1.95.0"
 
 
 def python_with(name: str) -> Path:
@@ -37,8 +36,7 @@ def python_with(name: str) -> Path:
 
 def node_with(package: str) -> Path:
     """A directory in which Node.js finds a package (NAME@VERSION). Raises SandboxError."""
-    if shutil.which("npm") is None:
-        install(["nodejs", "npm"])
+    _require("npm", "Node.js 26")
 
     def fill(directory: Path) -> None:
         options = ("--no-audit", "--no-fund", "--silent", "--prefix", directory)
@@ -49,8 +47,7 @@ def node_with(package: str) -> Path:
 
 def java_with(module: str) -> Path:
     """A directory with the archives that modules/NAME/pom.xml needs. Raises SandboxError."""
-    if shutil.which("mvn") is None:
-        install(["default-jdk-headless", "maven"])
+    _require("mvn", "Java 25 and Maven")
     wanted = HERE / "modules" / module / "pom.xml"
 
     def fill(directory: Path) -> None:
@@ -63,7 +60,7 @@ def java_with(module: str) -> Path:
 def rust_with(module: str) -> Path:
     """The directory with the program of modules/NAME/Cargo.toml. Raises SandboxError."""
     source = HERE / "modules" / module
-    tools = conda_with(RUST)  # Debian's Rust is too old
+    _require("cargo", "Rust 1.100")
 
     def fill(directory: Path) -> None:
         if shutil.which("cc") is None:
@@ -71,10 +68,10 @@ def rust_with(module: str) -> Path:
         if shutil.which("protoc") is None:
             install(["protobuf-compiler", "libprotobuf-dev"])
         options = ("--locked", "--quiet", "--target-dir", directory)
-        env = {"RUSTC": str(tools / "rustc"), "RUSTFLAGS": "-C linker=cc"}
-        run([tools / "cargo", "build", *options], cwd=source, env=env, timeout_s=INSTALL_TIMEOUT_S)
+        env = {"RUSTFLAGS": "-C linker=cc"}
+        run(["cargo", "build", *options], cwd=source, env=env, timeout_s=INSTALL_TIMEOUT_S)
 
-    return _ensure(f"rust-{module}", RUST + cache_key(module), fill) / "debug"
+    return _ensure(f"rust-{module}", cache_key(module), fill) / "debug"
 
 
 def conda_with(package: str) -> Path:
@@ -106,6 +103,11 @@ def debian_with(package: str) -> Path:
     with exclusive(default_cache()):
         run(["apt-get", "satisfy", "-y", "-qq", libraries], timeout_s=INSTALL_TIMEOUT_S)
     return root
+
+
+def _require(program: str, tools: str) -> None:
+    if shutil.which(program) is None:
+        raise SandboxError(f"{program} is missing: install {tools}, or let .ci/run do so")
 
 
 def _ensure(name: str, wanted: str, fill: Callable[[Path], None]) -> Path:

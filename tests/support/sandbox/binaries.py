@@ -31,8 +31,8 @@ from support.sandbox.shell import (
 SOURCE = Path(__file__).parent / "go"
 KUBERNETES = "1.34.3"
 COREDNS = "1.8.4"
-GO_MINIMUM = (1, 26)
-GO_TOOLCHAIN = "1.26.8"
+GO_MINIMUM = (1, 27)
+GO_TOOLCHAIN = "1.27.5"
 
 PACKAGES = {
     f"kubernetes-server={KUBERNETES}": (

@@ -1,6 +1,6 @@
 module dwcp.dev/peers/etcd
 
-go 1.24.0
+go 1.27
 
 tool (
 	go.etcd.io/etcd/etcdctl/v3

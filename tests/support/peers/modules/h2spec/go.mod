@@ -1,6 +1,6 @@
 module dwcp.dev/peers/h2spec
 
-go 1.24.0
+go 1.27
 
 tool github.com/summerwind/h2spec/cmd/h2spec
 
