@@ -1,7 +1,6 @@
-"""The event loop of DWCP's servers: uvloop, with workarounds for three problems.
+"""The event loop of DWCP's servers: uvloop, with workarounds for two problems.
 
 - A write to a closed TLS connection is logged as a fatal error (`on_loop_error`).
-- A failed connection can close its file descriptor twice (`EventLoop.create_connection`).
 - Tasks that start during shutdown are never cancelled (`EventLoop.close`).
 """
 
@@ -35,24 +34,15 @@ def on_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> N
 
 
 class EventLoop(uvloop.Loop):
-    """A uvloop loop that closes each file descriptor only once, and leaves no task behind."""
+    """A uvloop loop whose connections have keep-alive, and that leaves no task behind."""
 
     def __init__(self) -> None:
         super().__init__()
         self.set_exception_handler(on_loop_error)
 
     async def create_connection(self, *args: Any, **kwargs: Any) -> Any:
-        """Open a connection. The loop becomes the only owner of `sock`, if one is given.
-
-        If the peer resets the connection before the TLS handshake, uvloop 0.23 closes the
-        descriptor but leaves it in `sock`. The garbage collector later closes the descriptor again.
-        By then, its number may belong to another connection or file.
-        """
-        try:
-            opened: Any = await super().create_connection(*args, **kwargs)
-        finally:
-            if (sock := kwargs.get("sock")) is not None:
-                sock.detach()
+        """Open a connection with keep-alive."""
+        opened: Any = await super().create_connection(*args, **kwargs)
         # Enable keep-alive here so that it also applies to connections that libraries open, such as
         # kopf's watches.
         transport, _ = opened

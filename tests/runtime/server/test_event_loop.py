@@ -35,11 +35,6 @@ def test_a_reset_before_the_handshake_leaves_nothing_to_close() -> None:
     assert not keeps_a_closed_descriptor(EventLoop)
 
 
-@pytest.mark.lint  # about the locked version: `uv run` may install a newer one
-def test_uvloop_still_needs_the_workaround() -> None:
-    assert keeps_a_closed_descriptor(uvloop.new_event_loop), "remove create_connection"
-
-
 async def connect_with_tls(pem: Path) -> tuple[asyncio.Transport, ssl.SSLSocket]:
     client_context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     server_context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
