@@ -23,8 +23,8 @@ def objects_in(*roots: object, without: tuple[type, ...] = ()) -> Counter[str]:
     todo = deque((root, "") for root in roots)
     while todo:
         value, owner = todo.popleft()
-        # Floats count only as items. A histogram's buckets share one 0.0 until they are first used.
-        if id(value) in visited or isinstance(value, (float, *_SHARED, *without)):
+        # Numbers count only as items. Small ones share an object, which would hide them at first.
+        if id(value) in visited or isinstance(value, (int, float, *_SHARED, *without)):
             continue
         visited.add(id(value))
         kind = type(value)
