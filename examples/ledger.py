@@ -21,6 +21,7 @@ from dwcp import Client, Code
 from dwcp.machine import CommandRefusedError, Machine, Moment
 
 FEE = 1
+COMMAND_BYTES_MAX = 512
 
 
 class Deposit(msgspec.Struct, frozen=True, array_like=True, tag="deposit"):
@@ -54,9 +55,12 @@ class Ledger(Machine):
 
     def apply(self, command: bytes, moment: Moment) -> bytes:  # noqa: ARG002 - needs no time
         """Execute a command. Raises CommandRefusedError if it is invalid or cannot be paid."""
+        # This also limits the nesting. Each member would run out of stack at another depth.
+        if len(command) > COMMAND_BYTES_MAX:
+            raise CommandRefusedError(f"a command has at most {COMMAND_BYTES_MAX} bytes")
         try:
             request: Deposit | Move | Balance = _commands.decode(command)
-        except (msgspec.DecodeError, ValueError, RecursionError) as error:
+        except (msgspec.DecodeError, ValueError) as error:
             raise CommandRefusedError("not a Deposit, Move or Balance") from error
         match request:
             case Deposit(account, amount):

@@ -33,6 +33,15 @@ def ledger(monkeypatch: pytest.MonkeyPatch):  # type: ignore[no-untyped-def]
     return ledger
 
 
+@pytest.mark.parametrize("levels", [15_000, 1_000_000])
+def test_deep_nesting_is_refused_before_the_stack_decides(ledger, levels: int) -> None:  # type: ignore[no-untyped-def]
+    """Python 3.13 could not decode 15,000 levels. In 3.15, the limit differs in each process."""
+    deposit = encode(["deposit", "ann", 100, None])
+    nested = deposit[:-1] + b"\x91" * levels + deposit[-1:]
+    with pytest.raises(CommandRefusedError, match="at most 512 bytes"):
+        ledger.Ledger(version=1).apply(nested, Moment())
+
+
 def test_transfers_keep_the_total_balance(ledger) -> None:  # type: ignore[no-untyped-def]
     machine = ledger.Ledger(version=1)
 
