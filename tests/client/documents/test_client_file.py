@@ -29,17 +29,20 @@ async def test_an_edit_is_synced_to_disk_although_a_confirmation_is_not(tmp_path
         assert database_of(file).execute("PRAGMA synchronous").fetchone() == FULL
 
 
-def test_a_flipped_name_does_not_give_a_document_the_incarnation_of_another(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("flipped", "incarnation"), [("pump-1", 5), ("pump-2", 0)])
+def test_a_flipped_name_does_not_give_a_document_the_incarnation_of_another(
+    tmp_path: Path, flipped: str, incarnation: int
+) -> None:
     path = tmp_path / "documents.db"
     with closing(ClientFile(path)) as file:
         file.rewrite(Dump("pump-1", None, (), (), incarnation=5))
         file.rewrite(Dump("pump-3", None, (), (), incarnation=6))
-    path.write_bytes(path.read_bytes().replace(b"pump-3", b"pump-1", 1))
+    path.write_bytes(path.read_bytes().replace(b"pump-3", flipped.encode(), 1))
 
     with closing(ClientFile(path)) as file:
         file.read(bytes(32))
-        saved = file.documents(document("pump-1").rules)
-    assert saved.store.find("pump-1").incarnation == 0
+        saved = file.documents(document(flipped).rules)
+    assert saved.store.find(flipped).incarnation == incarnation
 
 
 @pytest.mark.slow

@@ -67,8 +67,15 @@ def read_rows(db: sqlite3.Connection) -> FileRows:
     for name, value, crc in select("SELECT name, value, crc FROM cluster_facts"):
         if isinstance(name, str) and _matches(value, crc):
             rows.facts[name] = value
-    for head in select("SELECT name, image, incarnation, crc FROM documents"):
-        _add_head(rows, *head)
+    # A head's checksum does not cover its name, so compare that with its copy in the index.
+    names = dict(
+        select("SELECT rowid, name FROM documents INDEXED BY sqlite_autoindex_documents_1")
+    )
+    for number, name, *head in select("SELECT rowid, name, image, incarnation, crc FROM documents"):
+        if names.get(number, name) == name:
+            _add_head(rows, name, *head)
+        else:
+            rows.is_damaged = True
     for row in select("SELECT name, operation, crc FROM operations ORDER BY number"):
         _add_operation(rows, *row)
     for row in select("SELECT * FROM clusters"):  # this works even if a column's name is damaged
@@ -93,9 +100,6 @@ def _matches(data: object, crc: object) -> bool:
 
 def _add_head(rows: FileRows, name: object, image: object, incarnation: object, crc: int) -> None:
     if not isinstance(name, str) or not isinstance(incarnation, int):
-        rows.is_damaged = True
-    elif name in rows.heads:  # the checksum does not cover the name, so either row may be wrong
-        del rows.heads[name]
         rows.is_damaged = True
     elif isinstance(image, bytes | None) and head_row(name, image, incarnation)[-1] == crc:
         rows.heads[name] = image, incarnation
