@@ -84,6 +84,7 @@ from dwcp_maintenance.backups.runs import (
 from dwcp_maintenance.backups.storage import is_bucket, open_storage
 from dwcp_runtime.files.gitignore import ignore_backups
 from dwcp_runtime.files.large_files import scratch_directory
+from dwcp_runtime.files.paths import exists, is_dir
 from dwcp_runtime.net.addresses import join_address
 from dwcp_runtime.progress import OnProgress, Progress
 from dwcp_runtime.text.os_errors import explain
@@ -268,7 +269,7 @@ def _take_scheduled(take_backup: Callable[[], int], data_dir: Path) -> bool:
         return take_backup() == 0
     except AdminError as error:
         # During a recovery, the cluster's own directory has no genesis for a while.
-        if not (data_dir / "former").exists():
+        if not exists(data_dir / "former"):
             raise
         print_error(error)
         return False
@@ -281,10 +282,10 @@ def _exit_code(error: Exception, *, has_found_cluster: bool) -> int:
 
 
 def _check_destination(location: str) -> None:
-    if is_bucket(location) or Path(location).is_dir():
+    if is_bucket(location) or is_dir(Path(location)):
         return
     advice = "name another with --to"
-    if not Path(location).exists():
+    if not exists(Path(location)):
         advice = f"create it with `mkdir -p {quote(location)}`, or {advice}"
     fail(EXIT_REFUSED, f"{location} is not a directory: {advice}")
 
@@ -405,7 +406,7 @@ def export(
     from dwcp_maintenance.backups.sources import Sources
 
     trusted = load_trusted(genesis, anchor, data_dir, _TRUST_ADVICE).with_machines(machines)
-    if file.exists():
+    if exists(file):
         fail(EXIT_REFUSED, f"{file} exists: name a new file with --to")
     with (
         exit_on(EXIT_REFUSED, OSError, AdminError),
@@ -623,7 +624,7 @@ def serve(
         files = TlsFiles.in_directory(tls)
         # Do not look for a member's files, because the volume may have lost them all.
         is_for_backups = bool(genesis or at or compare or accepts_loss)
-        if len(names) == 1 and Path(names[0]).is_dir() and not is_for_backups:
+        if len(names) == 1 and is_dir(Path(names[0])) and not is_for_backups:
             asyncio.run(server.serve_volume(Path(names[0]), file, *listen, origin_port, files))
             return
         with _job_progress() as on_progress:

@@ -35,6 +35,7 @@ from dwcp_cli.common.interrupt import CHANGE_CONTINUES, if_interrupted, uninterr
 from dwcp_cli.common.options import data_option, timeout_option
 from dwcp_cli.common.output import RESULT, cell_text, say, show
 from dwcp_cli.common.progress import byte_progress, progress_line
+from dwcp_runtime.files.paths import exists
 from dwcp_runtime.net.addresses import split_address
 
 if TYPE_CHECKING:
@@ -168,7 +169,7 @@ def up(
     is_default_port = port_source is click.core.ParameterSource.DEFAULT
     gateway_port = choose_gateway_port(layout, gateway_port, is_default=is_default_port)
     # A new site cannot start before it has a policy.
-    if not layout.genesis.exists() and _print_policy_lines(layout):
+    if not exists(layout.genesis) and _print_policy_lines(layout):
         lock.release()
         return
     if file is DEFAULT_MANIFEST:
@@ -471,7 +472,7 @@ def print_up(layout: Layout, status: ClusterStatus) -> None:
     data = data_flag(_relative(layout.root))
     _print_warnings(status)
     # We keep the file, because it may be the user's only backup of this data.
-    if layout.backup.exists():
+    if exists(layout.backup):
         say(
             f"{_relative(layout.backup)} is an unencrypted copy of the restored data. "
             "You can delete it once all members are ready."

@@ -52,6 +52,7 @@ from dwcp_cli.common.trust import (
     check_recovery_options,
     exit_on_backup_errors,
 )
+from dwcp_runtime.files.paths import exists
 from dwcp_runtime.progress import OnProgress, Progress
 
 if TYPE_CHECKING:
@@ -189,7 +190,7 @@ def _replace(
         if site.wanted or site.genesis:
             raise click.UsageError("-f and --genesis are only for a cluster with sites")
         return recovery.replace_cluster(layout, draft, request)
-    if layout.genesis.exists() and not request.backups:
+    if exists(layout.genesis) and not request.backups:
         _print_shared(line, layout, site_recovery.share_backup(layout, draft, request))
         return None
     return site_recovery.replace_site(layout, draft, request, site)
@@ -198,7 +199,7 @@ def _replace(
 def _state_after_timeout(layout: Layout) -> str:
     from dwcp_operator.local.recovery import is_unfinished
 
-    if layout.recovery_plan.exists() or is_unfinished(layout):
+    if exists(layout.recovery_plan) or is_unfinished(layout):
         state = "The old cluster is stopped, and the recovery is unfinished"
     else:
         state = "The old cluster's data is unchanged, but its members may be stopped"
@@ -269,7 +270,7 @@ def _start(data_dir: Path, layout: Layout, stop: Stop, deadline_s: float | None)
     with progress_line() as show_progress:
         status = recovery.start(layout, stop, left_s, partial(click.echo, err=True), show_progress)
     print_up(layout, status)
-    if layout.genesis.exists():  # a site has none until the other sites agree
+    if exists(layout.genesis):  # a site has none until the other sites agree
         print_new_genesis(layout.root)
     port = None
     with suppress(OSError, ValueError):  # the supervisor starts no gateway then

@@ -31,6 +31,7 @@ from dwcp_protocol.messages.epoch_chain import RecordChain
 from dwcp_protocol.messages.records import decode_genesis
 from dwcp_protocol.trusted_history import Finding, RefutedError, TrustedHistory, Verdict
 from dwcp_runtime.files.client_directory import GENESIS_FILE
+from dwcp_runtime.files.paths import exists
 from dwcp_runtime.text.os_errors import explain
 
 VERDICT_HELP: Final = (
@@ -113,7 +114,7 @@ def load_trusted(
             named = load_history(genesis, content)
             if named.genesis not in (None, _genesis_hash_in(data_dir)):
                 return named
-            if not data_dir.exists():
+            if not exists(data_dir):
                 message = "name the cluster that you trust with --data, --anchor or --genesis"
                 raise click.UsageError(f"{message}. {advice}" if advice else message)
         return load_history(genesis, content, data_dir)

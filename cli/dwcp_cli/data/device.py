@@ -36,6 +36,7 @@ from dwcp_runtime.files.client_directory import (
     write_cluster_files,
 )
 from dwcp_runtime.files.gitignore import ignore_key_file
+from dwcp_runtime.files.paths import exists
 from dwcp_runtime.identity import Ed25519Signer
 
 _PUBLIC_KEY: Final = re.compile("[0-9a-fA-F]{64}")
@@ -154,10 +155,10 @@ def _check(wanted: _Wanted, directory: Path, enrolled: Device | None) -> None:
     """Exit if the directory's files would not belong together, or if its key was revoked."""
     name = wanted.name
     key_file = directory / CLIENT_KEY_FILE
-    stored_key = Ed25519Signer.load(key_file).public_key if key_file.exists() else None
+    stored_key = Ed25519Signer.load(key_file).public_key if exists(key_file) else None
     has_other_key = None not in (stored_key, wanted.key) and stored_key != wanted.key
-    was_enrolled = (directory / DEVICE_FILE).exists()
-    is_client = (directory / GENESIS_FILE).exists() and not was_enrolled and enrolled is None
+    was_enrolled = exists(directory / DEVICE_FILE)
+    is_client = exists(directory / GENESIS_FILE) and not was_enrolled and enrolled is None
     if has_other_key or is_client:
         fail(EXIT_REFUSED, f"{directory} holds other files: move them away, or change --to")
     if wanted.key is not None:
@@ -180,7 +181,7 @@ def _check(wanted: _Wanted, directory: Path, enrolled: Device | None) -> None:
 def _key_in(directory: Path) -> bytes:
     """The directory's public key. A new key is saved first, so no enrolled key is ever lost."""
     key_file = directory / CLIENT_KEY_FILE
-    if not key_file.exists():
+    if not exists(key_file):
         directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         ignore_key_file(key_file)
         replace_file(key_file, Ed25519Signer.generate().seed.hex().encode() + b"\n")

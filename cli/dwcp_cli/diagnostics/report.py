@@ -26,6 +26,7 @@ from dwcp_cli.common.interrupt import uninterrupted
 from dwcp_cli.common.options import ANY_DIRECTORY
 from dwcp_cli.common.output import RESULT, show
 from dwcp_cli.common.progress import progress
+from dwcp_runtime.files.paths import exists
 
 TARGET: Final = click.option(
     "--to",
@@ -49,7 +50,7 @@ def report(data_dir: Path, target: Path | None) -> None:
     from dwcp_operator.diagnostics.report import client_files, local_files, output_of
     from dwcp_protocol.messages.records import OTHER_FORMAT, has_other_format
 
-    is_local = (data_dir / "cluster.json").exists()
+    is_local = exists(data_dir / "cluster.json")
     # Stop if the directory was written by an incompatible version. Ignore other problems, because a
     # report is most useful when a cluster is damaged.
     with suppress(OSError):

@@ -23,6 +23,7 @@ from dwcp_runtime.files.client_directory import (
     write_cluster_files,
 )
 from dwcp_runtime.files.gitignore import ignore_key_file
+from dwcp_runtime.files.paths import exists
 
 
 @click.command()
@@ -46,7 +47,7 @@ def export(cluster: KubeCluster, directory: Path) -> None:
         files[ADDRESS_FILE] = spec["public"]["address"].encode()
     with exit_on(EXIT_NO_CLUSTER, errors.BadCluster):
         current = parse_files(files)
-    has_files = any((directory / file).exists() for file in (CLIENT_KEY_FILE, GENESIS_FILE))
+    has_files = any(exists(directory / file) for file in (CLIENT_KEY_FILE, GENESIS_FILE))
     if has_files and not _is_export_of(current, directory):
         fail(
             EXIT_REFUSED,

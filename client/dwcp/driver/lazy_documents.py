@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from dwcp import errors
 from dwcp_protocol.messages.codes import Code
+from dwcp_runtime.files.paths import exists
 
 if TYPE_CHECKING:
     from dwcp.connections.connection import Connection
@@ -63,7 +64,7 @@ class LazyDocuments:
         """Start sending the edits that an earlier run has left in the file."""
         # A program that uses only keys must work without the file. `open` reports the problem.
         with suppress(errors.DWCPError, OSError):
-            if self._file is None or not self._file.exists():
+            if self._file is None or not exists(self._file):
                 return
             from dwcp.documents._sync.client_file import ClientFile
 

@@ -29,6 +29,7 @@ from dwcp_protocol.messages.epoch_chain import (
 from dwcp_protocol.messages.records import EpochRecord, SignedGenesis, decode_genesis
 from dwcp_protocol.trusted_history import RefutedError, TrustedHistory
 from dwcp_runtime.files.client_directory import GENESIS_FILE, no_cluster, stored_records
+from dwcp_runtime.files.paths import exists
 from dwcp_runtime.identity import Ed25519Verifier
 
 SHARED_VERIFIER: Final = Ed25519Verifier()
@@ -103,7 +104,7 @@ def verified_chain(genesis: EpochRecord, records: Sequence[CertifiedRecord]) -> 
 
 
 def _directory_chain(data_dir: Path) -> RecordChain:
-    if not (data_dir / GENESIS_FILE).exists():
+    if not exists(data_dir / GENESIS_FILE):
         raise BadCluster(no_cluster(data_dir))
     genesis = decode_genesis((data_dir / GENESIS_FILE).read_bytes())
     return verified_chain(genesis.record, stored_records(data_dir))

@@ -60,6 +60,7 @@ from dwcp_protocol.trusted_history import TrustedHistory
 from dwcp_replica.store.backup.documents import LOST_DOCUMENTS
 from dwcp_runtime.files.atomic import pieces_of, replace_file
 from dwcp_runtime.files.client_directory import advice_if_cut_off, trust_in
+from dwcp_runtime.files.paths import exists
 from dwcp_runtime.identity import Ed25519Verifier
 from dwcp_runtime.net.addresses import inside_url
 from dwcp_runtime.net.http import http_session
@@ -217,7 +218,7 @@ class Attempt:
         """
         note = {"time": time_text(time.time()), "revision": row.get("revision")}
         with suppress(OSError):  # the backup is valid even if this file cannot be written
-            if (self._data_dir / "status.json").exists():
+            if exists(self._data_dir / "status.json"):
                 text = json.dumps(note | {"sizeBytes": row["bytes"]})
                 replace_file(self._data_dir / LAST_BACKUP_FILE, text.encode())
 

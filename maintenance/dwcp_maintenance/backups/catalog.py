@@ -35,6 +35,7 @@ from dwcp_maintenance.backups.storage import (
 from dwcp_protocol.cluster.backup import BackupDamagedError, BackupHead, parts_of
 from dwcp_protocol.messages.records import EpochRecord, SignedGenesis, check_genesis
 from dwcp_runtime.files.atomic import pieces_of
+from dwcp_runtime.files.paths import is_file
 from dwcp_runtime.identity import Ed25519Verifier
 from dwcp_runtime.progress import OnProgress, counted, ignore_progress
 
@@ -94,7 +95,7 @@ class Catalog:
         which ends with that file.
         """
         path = Path(source)
-        if path.is_file() and _is_etcd_snapshot(path):
+        if is_file(path) and _is_etcd_snapshot(path):
             problem = f"{source} is an etcd snapshot, not a DWCP backup"
             raise BackupError(f"{problem}. {ETCD_SNAPSHOT_ADVICE}")
         if match := _NAME.fullmatch(path.name):
@@ -105,7 +106,7 @@ class Catalog:
                 for chain in catalog.chains()
                 if chain.stem == match[1] and last in chain.files
             ]
-        elif path.is_file():  # a full backup under any other name
+        elif is_file(path):  # a full backup under any other name
             file = StoredFile(path.name, path.stat().st_size, path.stat().st_mtime)
             return cls(DirectoryStorage(path.parent), key), [Chain(path.name, {0: file})], True
         else:

@@ -21,6 +21,7 @@ from dwcp_maintenance.backups.clouds import AUTHORITY_VARIABLE, cloud_of
 from dwcp_maintenance.backups.download import SUFFIX
 from dwcp_runtime.files.atomic import PIECE_BYTES, make_directory, pieces_of, replacing
 from dwcp_runtime.files.large_files import PacedWriter, remove_gradually
+from dwcp_runtime.files.paths import is_dir
 
 if TYPE_CHECKING:
     from obstore.store import ClientConfig, ObjectStore
@@ -61,7 +62,7 @@ class DirectoryStorage:
     def make_folder_for(self, name: str) -> None:
         """Durably create a file's missing parent folders."""
         for folder in reversed((self._path / name).parents):
-            if not folder.is_dir():
+            if not is_dir(folder):
                 make_directory(folder)
 
     def write(self, name: str, pieces: Iterator[bytes]) -> None:

@@ -22,6 +22,7 @@ from dwcp_maintenance.backups.predecessors import Predecessors
 from dwcp_maintenance.backups.replay import Replay
 from dwcp_protocol.trusted_history import Finding, TrustedHistory, Verdict, weakest
 from dwcp_runtime.files.client_directory import EPOCHS_FILE, GENESIS_FILE
+from dwcp_runtime.files.paths import exists
 from dwcp_runtime.progress import OnProgress, ignore_progress
 
 CLOCK_SKEW_S_MAX: Final = 300
@@ -100,6 +101,6 @@ def is_excused(finding: Finding, newest: RestorableChain, data_dir: Path) -> boo
     if finding.is_proven or not finding.needs_consent:
         return False
     records = data_dir / EPOCHS_FILE
-    if not records.exists():  # as after a recovery
+    if not exists(records):  # as after a recovery
         records = data_dir / GENESIS_FILE
-    return records.exists() and records.stat().st_mtime >= newest.written_s
+    return exists(records) and records.stat().st_mtime >= newest.written_s

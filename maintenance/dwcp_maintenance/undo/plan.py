@@ -28,6 +28,7 @@ from dwcp_runtime import system
 from dwcp_runtime.files.atomic import make_directory, write_once
 from dwcp_runtime.files.gitignore import ignore_data_directory
 from dwcp_runtime.files.large_files import STEP_BYTES, free_gradually
+from dwcp_runtime.files.paths import is_dir
 from dwcp_runtime.progress import OnProgress, Progress, ignore_progress
 
 SUFFIX: Final = ".plan"
@@ -335,7 +336,7 @@ def _create_file(name: str) -> Path:
     folder = Path(state_home, "dwcp", "undo")
     path = folder / f"{name}{SUFFIX}"
     try:
-        missing_parents = [parent for parent in folder.parents if not parent.is_dir()]
+        missing_parents = [parent for parent in folder.parents if not is_dir(parent)]
         for directory in (*reversed(missing_parents), folder):
             make_directory(directory, 0o700)
         ignore_data_directory(folder)

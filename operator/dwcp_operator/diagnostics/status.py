@@ -23,6 +23,7 @@ from dwcp_maintenance.admin.errors import AdminError, NoClusterError
 from dwcp_operator.cluster.freshness import status_to_show
 from dwcp_operator.errors import StoreError, UnreadableError
 from dwcp_protocol.messages.constants import STATE_FORMAT
+from dwcp_runtime.files.paths import exists
 
 LOCAL_AGE_S_MAX: Final = 2.5
 """The age at which the status file becomes stale.
@@ -38,7 +39,7 @@ def is_available(status: dict[str, Any]) -> bool:
 
 def _is_clients_directory(data_dir: Path) -> bool:
     """True if the directory holds only a client's files, and is not a cluster's own directory."""
-    return (data_dir / "genesis.msgpack").exists() and not (data_dir / "cluster.json").exists()
+    return exists(data_dir / "genesis.msgpack") and not exists(data_dir / "cluster.json")
 
 
 @contextmanager

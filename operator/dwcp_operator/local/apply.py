@@ -35,6 +35,7 @@ from dwcp_operator.resource.cluster import (
 from dwcp_operator.secret_store import new_key
 from dwcp_runtime import system
 from dwcp_runtime.files.atomic import replace_file, write_once
+from dwcp_runtime.files.paths import exists
 from dwcp_runtime.progress import OnProgress, ignore_progress
 
 
@@ -180,7 +181,7 @@ def _prepare_site(layout: Layout, spec: ClusterSpec, on_progress: OnProgress) ->
     if spec.site is None:
         return
     write_once(layout.site_key, new_key())
-    if spec.policy and spec.policy.origin and spec.restore and not layout.record.exists():
+    if spec.policy and spec.policy.origin and spec.restore and not exists(layout.record):
         prepare_restore(layout, spec, on_progress)
 
 

@@ -17,6 +17,7 @@ import msgspec
 from dwcp_maintenance.backups.runs import grace_s
 from dwcp_protocol.cluster.last_backup import LAST_BACKUP_FILE, Backup
 from dwcp_runtime.files.atomic import replace_file
+from dwcp_runtime.files.paths import exists
 
 INTERVAL_FILE: Final = "backup-interval"
 """Holds the seconds between two backups. Users with their own scheduler may write it too."""
@@ -29,7 +30,7 @@ def note_interval(data_dir: Path, interval_s: float) -> None:
     """Record how often backups are taken, if this is a local cluster's directory."""
     # Do not rewrite the same value. A command that keeps crashing would put off its first deadline.
     with suppress(OSError):  # backups matter more than their alert
-        if (data_dir / "status.json").exists() and _noted_interval_s(data_dir) != interval_s:
+        if exists(data_dir / "status.json") and _noted_interval_s(data_dir) != interval_s:
             replace_file(data_dir / INTERVAL_FILE, f"{interval_s}\n".encode())
 
 

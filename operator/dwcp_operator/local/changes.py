@@ -46,6 +46,7 @@ from dwcp_operator.resource.rules import FIRST_CLIENT
 from dwcp_protocol.messages.rights import (
     ClientRights,
 )
+from dwcp_runtime.files.paths import exists
 from dwcp_runtime.identity import Ed25519Signer
 from dwcp_runtime.progress import ignore_progress
 
@@ -156,7 +157,7 @@ class RotateAdminKey(ClusterChange):
     def is_done(self, _before: Resource, now: Resource) -> bool:
         """True when the new key is in force, and the old one is erased. Raises KeyFileError."""
         layout = self.layout
-        if _lacks_key(layout, now, ROTATE_ADMIN_KEY_ANNOTATION) or layout.next_admin_key.exists():
+        if _lacks_key(layout, now, ROTATE_ADMIN_KEY_ANNOTATION) or exists(layout.next_admin_key):
             return False
         our_key = Ed25519Signer.load(layout.admin_key).public_key
         return our_key == control.newest_record(layout).admin
@@ -177,7 +178,7 @@ class RotateClientKey(ClusterChange):
     def patch(self, now: Resource) -> Tree:
         """Ask for a new key. The supervisor replaces a lost key only if the request names it."""
         file = self.layout.client_key(_client_names(now).index(self.name), self.name)
-        if not file.exists() and (lost := control.own_clients(self.layout).get(self.name)):
+        if not exists(file) and (lost := control.own_clients(self.layout).get(self.name)):
             return annotation(rotation_annotation(self.name), replacement_request(lost))
         return annotation(rotation_annotation(self.name))
 

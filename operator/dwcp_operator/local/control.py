@@ -73,6 +73,7 @@ from dwcp_runtime.files.client_directory import (
     write_cluster_files,
 )
 from dwcp_runtime.files.gitignore import ignore_key_file
+from dwcp_runtime.files.paths import exists
 from dwcp_runtime.identity import Ed25519Signer
 from dwcp_runtime.logs.json_log import readable
 from dwcp_runtime.net.http import open_session
@@ -135,7 +136,7 @@ def printable(layout: Layout, status: ClusterStatus) -> dict[str, Any]:
 
 def _without_supervisor(status: ClusterStatus, layout: Layout) -> ClusterStatus:
     """Change the status to say that no supervisor is running, and hide the planned steps."""
-    is_new_site = layout.site_key.exists() and not layout.genesis.exists()
+    is_new_site = exists(layout.site_key) and not exists(layout.genesis)
     waiting = no_cluster(layout.root) if is_new_site else None
     idle = {
         "status": "False",
@@ -210,7 +211,7 @@ def export_client(layout: Layout, name: str, directory: Path) -> None:
     names = open_layout(layout.root).manifest.spec.client_names
     check_client(name, [client for client in own_clients(layout) if client in names])
     directory.mkdir(parents=True, exist_ok=True, mode=0o700)
-    has_files = any((directory / file).exists() for file in (CLIENT_KEY_FILE, GENESIS_FILE))
+    has_files = any(exists(directory / file) for file in (CLIENT_KEY_FILE, GENESIS_FILE))
     if has_files and not _is_export_of(layout, name, directory):
         raise RefusedChangeError(
             f"{directory} holds another client's files, or files from before a "
@@ -235,7 +236,7 @@ def _is_export_of(layout: Layout, name: str, directory: Path) -> bool:
         cluster = read_directory(layout.root)
     except BadCluster:
         return False
-    if Layout(directory).cluster_file.exists():
+    if exists(Layout(directory).cluster_file):
         return False
     genesis = exported.genesis.record
     later = cluster.records
@@ -259,7 +260,7 @@ def _is_export_of(layout: Layout, name: str, directory: Path) -> bool:
 def check_machine(path: Path, wanted: DWCPCluster) -> None:
     """Raise RefusedChangeError if members could not load the manifest's custom state machine."""
     layout = Layout(path.absolute())
-    status = read_status(layout) if layout.cluster_file.exists() else None
+    status = read_status(layout) if exists(layout.cluster_file) else None
     if wanted.spec.site is None and (problem := machine_problem(wanted, status)):
         raise RefusedChangeError(f"{problem}. Nothing was changed")
     template = rollout(wanted, status).template
@@ -395,7 +396,7 @@ def _is_new(layout: Layout) -> bool:
     Only such a cluster is safe to stop when its start times out. A cluster that has run before may
     be serving reads or catching up. In a shared cluster, the other sites may be waiting for ours.
     """
-    return not layout.genesis.exists() and not layout.site_key.exists()
+    return not exists(layout.genesis) and not exists(layout.site_key)
 
 
 async def run_here(

@@ -48,6 +48,7 @@ from dwcp_protocol.messages.rights import ClientRights, exceeds
 from dwcp_protocol.messages.sites import rights_in
 from dwcp_runtime.files.atomic import replace_file
 from dwcp_runtime.files.client_directory import CLIENT_KEY_FILE, read_directory
+from dwcp_runtime.files.paths import exists
 
 NAME: Final = "gateway"
 EXPOSE: Final = "DWCP_GATEWAY_EXPOSE"
@@ -94,7 +95,7 @@ def gateway_key_file(directory: Path) -> str:
 
     The directory holds either a whole cluster or just one client's files. Raises LocalError.
     """
-    if not Layout(directory).cluster_file.exists():
+    if not exists(Layout(directory).cluster_file):
         return CLIENT_KEY_FILE
     layout, _, cluster = open_layout(directory)
     return gateway_settings(layout, cluster).key_file
@@ -124,7 +125,7 @@ class LocalGateway:
         and no gateway starts before then.
         """
         self._follow_request()
-        if settings is None or self._port is None or not self._layout.genesis.exists():
+        if settings is None or self._port is None or not exists(self._layout.genesis):
             return
         revision = f"{self._port} {settings.revision}"
         if self._process is None:

@@ -34,6 +34,7 @@ from dwcp_gateway.backend import PROGRESS_NOTIFY_MS
 from dwcp_gateway.backends import Backends
 from dwcp_protocol.cluster.last_backup import LAST_BACKUP_FILE, Backup
 from dwcp_runtime.files.directory_watch import DirectoryWatch
+from dwcp_runtime.files.paths import exists
 from dwcp_runtime.net.addresses import split_address
 from dwcp_runtime.tls.certificates import TlsFiles
 from dwcp_runtime.tls.expiry import time_text, validity_of
@@ -131,7 +132,7 @@ def _read_maintenance(data_dir: Path, tls: TlsFiles | None) -> Maintenance:
     if tls is not None and tls.authority is not None:
         name = "The authority of this gateway's users"
         certificates += _expiry(name, tls.authority, is_authority=True)
-    if not (data_dir / "status.json").exists():  # the directory has only a client's files
+    if not exists(data_dir / "status.json"):  # the directory has only a client's files
         return Maintenance(certificates=tuple(certificates))
     backup = None
     with suppress(OSError, msgspec.DecodeError):

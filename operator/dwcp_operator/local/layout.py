@@ -39,6 +39,7 @@ from dwcp_runtime import system
 from dwcp_runtime.files.atomic import replace_file
 from dwcp_runtime.files.client_directory import data_flag, no_cluster
 from dwcp_runtime.files.directory_watch import directory_id
+from dwcp_runtime.files.paths import exists
 from dwcp_runtime.identity import Ed25519Signer, KeyFileError
 from dwcp_runtime.net.addresses import join_address
 
@@ -178,7 +179,7 @@ def open_layout(path: Path) -> OpenedCluster:
     """Read an existing data directory. Raises NotADataDirectoryError."""
     check_format(path)
     layout = Layout(path.absolute())
-    if layout.recovery_plan.exists():
+    if exists(layout.recovery_plan):
         raise NotADataDirectoryError(
             f"the recovery of {path} is unfinished: finish it with `dwcp recover {layout.flag}`"
         )
@@ -189,7 +190,7 @@ def _stored_manifest(layout: Layout) -> DWCPCluster:
     try:
         return load_manifest(layout.manifest)
     except ManifestError as error:
-        if not layout.manifest.exists():
+        if not exists(layout.manifest):
             raise
         advice = Problem(
             "if a newer version of dwcp wrote this file, use that version to apply a manifest "
@@ -257,7 +258,7 @@ def is_founded(layout: Layout) -> bool:
     A recovery counts too, so that no manifest can discard the recovered data.
     """
     is_recovered = any(layout.former.glob("*"))
-    return is_recovered or layout.record.exists() or any(layout.root.rglob(layout.genesis.name))
+    return is_recovered or exists(layout.record) or any(layout.root.rglob(layout.genesis.name))
 
 
 def public_key(file: Path) -> bytes:

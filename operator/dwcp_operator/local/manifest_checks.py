@@ -23,6 +23,7 @@ from dwcp_operator.resource.cluster import (
 )
 from dwcp_protocol.messages.records import EpochRecord, decode_genesis
 from dwcp_runtime.files.client_directory import stored_records
+from dwcp_runtime.files.paths import exists
 
 
 def check_supported(wanted: DWCPCluster) -> None:
@@ -87,26 +88,26 @@ def _check_same_site(layout: Layout, before: ClusterSpec, spec: ClusterSpec) -> 
 
 
 def _check_policy(layout: Layout, spec: ClusterSpec) -> None:
-    if not layout.site_key.exists():
+    if not exists(layout.site_key):
         raise RefusedChangeError(
             f"{layout.site_key} is missing: restore it. For a new site, apply the manifest "
             "without spec.policy first, which creates the key"
         )
-    has_genesis = layout.record.exists() or layout.genesis.exists()
+    has_genesis = exists(layout.record) or exists(layout.genesis)
     newest = _newest_record(layout) if has_genesis else None
     if newest and newest.has_sites:
         # The cluster already has a policy. The check below is only for the first policy, which must
         # list this site's key. A later policy may remove the site or give it another key.
         return
     key = public_key(layout.site_key)
-    is_creator = has_genesis and layout.admin_key.exists()
+    is_creator = has_genesis and exists(layout.admin_key)
     if problem := first_policy_problem(spec, key, newest, is_creator=is_creator):
         raise RefusedChangeError(problem)
 
 
 def _newest_record(layout: Layout) -> EpochRecord:
     try:
-        file = layout.genesis if layout.genesis.exists() else layout.record
+        file = layout.genesis if exists(layout.genesis) else layout.record
         later = stored_records(layout.root)
         return later[-1].record if later else decode_genesis(file.read_bytes()).record
     except (OSError, msgspec.DecodeError) as error:

@@ -84,6 +84,7 @@ from dwcp_runtime.files.atomic import (
 )
 from dwcp_runtime.files.client_directory import EPOCHS_FILE, GENESIS_FILE
 from dwcp_runtime.files.large_files import remove_tree_gradually
+from dwcp_runtime.files.paths import exists, is_dir
 from dwcp_runtime.net.addresses import inside_url, join_address, listen_host, split_address
 from dwcp_runtime.net.public_address import ports_of, public_port
 
@@ -317,7 +318,7 @@ class LocalPlatform:
         # started again. So if the member may have voted, an empty directory counts as no volume.
         may_have_voted = self._genesis() is not None and name not in self._joining
         required = volume / WRITTEN_LAST if may_have_voted else volume
-        return required.exists() and self._ports(name) is not None
+        return exists(required) and self._ports(name) is not None
 
     def contact(self, name: str) -> MemberContact:
         """Return the member's addresses. They are empty until its volume is created."""
@@ -335,7 +336,7 @@ class LocalPlatform:
         # A joining replica may reuse the name of a former replica that never became a member.
         # Delete the directory that the former replica left behind. Do this only for a joining
         # replica, because any other directory with this name may hold the cluster's data.
-        if name in self._joining and (self._layout.volume(name) / FORMER_FILE).exists():
+        if name in self._joining and exists(self._layout.volume(name) / FORMER_FILE):
             shutil.rmtree(self._layout.volume(name))
         if (site := self._cluster.spec.site) and self._ports(name) is None:
             self._take_slot(name, site.address)
@@ -383,9 +384,9 @@ class LocalPlatform:
             command += ["--public-listen", join_address(*public_listen)]
         if site is not None:
             command += ["--site-key", site_public_key(self.secret(SITE), self.status).hex()]
-        if self._layout.token(name).exists():
+        if exists(self._layout.token(name)):
             command += ["--token-file", str(self._layout.token(name))]
-        if self._layout.origin.exists() and name not in self._joining:
+        if exists(self._layout.origin) and name not in self._joining:
             command += ["--restore", str(self._layout.backup)]
         tracing = tracing_variables(template.tracing, f"{self._file.name}-member")
         self._processes.start(
@@ -435,14 +436,14 @@ class LocalPlatform:
         volume = self._layout.volume(name)
         # A thief with the keys of enough former members could sign a false epoch record.
         (volume / IDENTITY_FILE).unlink(missing_ok=True)
-        if volume.is_dir():
+        if is_dir(volume):
             (volume / FORMER_FILE).touch()
         self._store(stopped=_without(self._file.stopped, name))
         marks = list(volume.parent.glob(f"*/{FORMER_FILE}"))
         marks.sort(key=lambda mark: mark.stat().st_mtime_ns)
         for mark in marks[:-FORMER_KEPT]:
             old = mark.parent
-            if self._ports(old.name) is None and not (old / BEFORE_RECOVERY).exists():
+            if self._ports(old.name) is None and not exists(old / BEFORE_RECOVERY):
                 await asyncio.to_thread(remove_tree_gradually, old)
                 for log in self._layout.log(old.name).parent.glob(f"{old.name}.log*"):
                     log.unlink()

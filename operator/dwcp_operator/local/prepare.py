@@ -41,6 +41,7 @@ from dwcp_protocol.messages.constants import STATE_FORMAT
 from dwcp_protocol.messages.records import CLUSTER_ID_BYTES
 from dwcp_runtime.files.atomic import DRAFTS, write_once
 from dwcp_runtime.files.gitignore import GITIGNORE, ignore_data_directory
+from dwcp_runtime.files.paths import exists, is_dir
 from dwcp_runtime.net.addresses import listen_host, split_address
 from dwcp_runtime.net.public_address import PORTS, ports_of
 from dwcp_runtime.progress import OnProgress, ignore_progress
@@ -58,7 +59,7 @@ def prepare(
     RefusedChangeError, NotADataDirectoryError.
     """
     layout = Layout(path.absolute())
-    if wanted is not None and not layout.cluster_file.exists():
+    if wanted is not None and not exists(layout.cluster_file):
         check_new(path, wanted)
     # The directory will contain private keys.
     layout.root.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -67,7 +68,7 @@ def prepare(
         ignore_data_directory(layout.root)
         # Read it only now. Until we had the lock, a recovery could replace the stored manifest.
         wanted = wanted or open_layout(path).manifest
-        if layout.cluster_file.exists() and not _must_recreate(layout, wanted):
+        if exists(layout.cluster_file) and not _must_recreate(layout, wanted):
             apply(layout, wanted, announce, on_progress)
         else:
             _create(layout, wanted, on_progress)
@@ -90,7 +91,7 @@ def check_new(path: Path, wanted: DWCPCluster) -> None:
     """Check that a cluster can be created here. Raises LocalError."""
     check_supported(wanted)
     check_site(Layout(path.absolute()), None, wanted.spec)
-    if path.exists():
+    if exists(path):
         _check_unused(path)
         _check_prepared_restore(Layout(path.absolute()), wanted.spec)
     if wanted.spec.public is not None:
@@ -126,7 +127,7 @@ def _check_unused(path: Path) -> None:
         "clients",
     }
     drafts = {draft.name for draft in path.glob(DRAFTS)}  # half-written temporary files
-    if not path.is_dir() or any(entry.name not in known | drafts for entry in path.iterdir()):
+    if not is_dir(path) or any(entry.name not in known | drafts for entry in path.iterdir()):
         raise NotADataDirectoryError(
             f"{path} holds something else: name an empty or new directory with --data"
         )
@@ -139,9 +140,9 @@ def _check_prepared_restore(layout: Layout, spec: ClusterSpec) -> None:
         file = candidate.restore.file if candidate.restore else None
         return file is not None and Path(file).resolve() == layout.backup.resolve()
 
-    if not layout.backup.exists() or uses_restored_data(spec):
+    if not exists(layout.backup) or uses_restored_data(spec):
         return
-    if layout.manifest.exists() and uses_restored_data(load_manifest(layout.manifest).spec):
+    if exists(layout.manifest) and uses_restored_data(load_manifest(layout.manifest).spec):
         raise RefusedChangeError(
             f"{layout.root} holds restored data, which this manifest would not use: start the "
             f"cluster with -f {layout.manifest} first, and then apply your own manifest"

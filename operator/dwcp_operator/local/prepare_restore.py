@@ -43,6 +43,7 @@ from dwcp_runtime import system
 from dwcp_runtime.files.atomic import replace_file
 from dwcp_runtime.files.client_directory import data_flag
 from dwcp_runtime.files.gitignore import GITIGNORE, ignore_data_directory
+from dwcp_runtime.files.paths import exists
 
 BACKUP_FILE: Final = "restored.dwcpbackup"
 _ORIGIN_FILE: Final = "origin.msgpack"
@@ -183,7 +184,7 @@ def claim(new_dir: Path) -> Iterator[Path]:
         with suppress(OSError):
             new_dir.rmdir()
 
-    is_new = not new_dir.exists()
+    is_new = not exists(new_dir)
     scratch = new_dir / _SCRATCH
     new_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
     with ExitStack() as stack:

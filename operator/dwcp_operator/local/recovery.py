@@ -72,6 +72,7 @@ from dwcp_protocol.trusted_history import TrustedHistory
 from dwcp_replica.node.stopped_member import is_volume, volumes_in
 from dwcp_runtime.files.atomic import pieces_of, replacing
 from dwcp_runtime.files.large_files import PacedWriter
+from dwcp_runtime.files.paths import exists
 from dwcp_runtime.identity import Ed25519Signer, KeyFileError
 from dwcp_runtime.net.http import http_session
 from dwcp_runtime.net.member_client import ask_statuses, clients_of, follow_chain
@@ -155,7 +156,7 @@ def replace_cluster(layout: Layout, draft: Path, request: Request) -> Stop:
             )
         return ask_and_switch(layout, request, read)
     # If the new members cannot load their data, another backup is the only way out.
-    if request.backups and layout.genesis.exists():
+    if request.backups and exists(layout.genesis):
         with suppress(_RepeatedError):
             return ask_and_switch(layout, request, read)
     request.warn(CONTINUES)
@@ -165,7 +166,7 @@ def replace_cluster(layout: Layout, draft: Path, request: Request) -> Stop:
 
 
 def _awaits_signatures(layout: Layout) -> bool:
-    return layout.record.exists() and not layout.genesis.exists() and not _has_served(layout)
+    return exists(layout.record) and not exists(layout.genesis) and not _has_served(layout)
 
 
 def _replace_new_members(layout: Layout, draft: Path) -> Stop:
@@ -215,9 +216,9 @@ def ask_and_switch(layout: Layout, request: Request, read: Callable[[], Successo
 
 def is_unfinished(layout: Layout) -> bool:
     """True if the members of a recovered cluster have yet to load their data, and still can."""
-    if not (layout.origin.exists() and layout.former.exists()):
+    if not (exists(layout.origin) and exists(layout.former)):
         return False
-    if not layout.genesis.exists():
+    if not exists(layout.genesis):
         return True
     # The origin's file is no proof. It comes back whenever a member stays silent, even years later.
     return not _has_served(layout) and _looks_intact(layout)
@@ -230,7 +231,7 @@ def _has_served(layout: Layout) -> bool:
 
 def _looks_intact(layout: Layout) -> bool:
     members = read_cluster(layout.root).members
-    has_volumes = all((layout.volume(member.name) / IDENTITY_FILE).exists() for member in members)
+    has_volumes = all(exists(layout.volume(member.name) / IDENTITY_FILE) for member in members)
     return has_volumes and inconsistency_in(read_status(layout)) is None
 
 
@@ -259,7 +260,7 @@ def check_no_quorum(layout: Layout, warn: Warn) -> None:
     if refusal := why_not_recover(read_status(layout)):
         raise RefusedChangeError(refusal)
     history = read_history(layout.root)
-    if not layout.genesis.exists() or (history is not None and history.went_back):
+    if not exists(layout.genesis) or (history is not None and history.went_back):
         return
     chain = load_chain(layout.root, warn)
     deadline = time.monotonic() + DOUBT_S_MAX
@@ -318,7 +319,7 @@ def _read(layout: Layout, draft: Path, request: Request) -> Successor:
 
 def read_data(layout: Layout, sources: Sources, backups: Sequence[str], draft: Path) -> Verified:
     """Read the backups, and the volumes if a member has left one."""
-    records = load_chain(layout.root, sources.warn).records if layout.genesis.exists() else ()
+    records = load_chain(layout.root, sources.warn).records if exists(layout.genesis) else ()
     names = {member.name for record in records for member in record.members}
     # A replica that never got to join may have a volume too, but that alone does not count.
     volumes = volumes_in(layout.members) if any(map(is_volume, map(layout.volume, names))) else []

@@ -48,6 +48,7 @@ from dwcp_operator.resource.cluster import APPLIED_ANNOTATION, ClusterSpec, DWCP
 from dwcp_operator.resource.sites import PolicyOrigin, SharedPolicy
 from dwcp_protocol.trusted_history import TrustedHistory
 from dwcp_runtime.files.atomic import make_directory
+from dwcp_runtime.files.paths import exists
 
 SHARED_FOLDER: Final = "for-other-sites"
 
@@ -70,7 +71,7 @@ class SharedBackup(NamedTuple):
 
 def create_if_only_key(layout: Layout, wanted: DWCPCluster | None) -> None:
     """If the directory has only the site's key, set it up like a new site. Raises LocalError."""
-    if not os.path.lexists(layout.site_key) or layout.cluster_file.exists():
+    if not os.path.lexists(layout.site_key) or exists(layout.cluster_file):
         return
     if wanted is None or wanted.spec.site is None:
         raise RefusedChangeError(
@@ -83,7 +84,7 @@ def create_if_only_key(layout: Layout, wanted: DWCPCluster | None) -> None:
 
 def is_site(layout: Layout, request: Request) -> bool:
     """True if the recovery needs other sites. Raises AdminError, LocalError."""
-    if layout.genesis.exists():
+    if exists(layout.genesis):
         return load_chain(layout.root, request.warn).current.has_sites
     return open_layout(layout.root).manifest.spec.site is not None
 
@@ -146,7 +147,7 @@ def _read(layout: Layout, draft: Path, request: Request, site: SiteRequest) -> S
         for sentence in merge.kept_clients(cluster.spec.manifest(), listed.manifest()):
             site.emit(f"As in the backup, {sentence}")
         cluster = _with_spec(cluster, clients=listed.clients)
-    if layout.genesis.exists():
+    if exists(layout.genesis):
         recovery.check_not_repeated(layout, verified.origin)
 
     named = _policy_of(site.wanted).origin if site.wanted else None
@@ -169,7 +170,7 @@ def _read(layout: Layout, draft: Path, request: Request, site: SiteRequest) -> S
 
 def _old_cluster(layout: Layout) -> Layout | None:
     """Find the records and volumes of this site's newest cluster. A first try has moved them."""
-    if layout.genesis.exists():
+    if exists(layout.genesis):
         return layout
     former = (Layout(file.parent) for file in layout.former.glob(f"*/{layout.genesis.name}"))
     return max(former, key=_first_revision_of, default=None)

@@ -50,6 +50,7 @@ from dwcp_replica.durable.datadir import BEFORE_RECOVERY
 from dwcp_runtime import system
 from dwcp_runtime.files.atomic import make_directory, replace_file, sync_directory
 from dwcp_runtime.files.gitignore import ignore_data_directory
+from dwcp_runtime.files.paths import exists, is_dir
 
 _DRAFT: Final = "draft.dwcpbackup"
 _STAGED_PLAN: Final = "plan.staged"
@@ -92,13 +93,13 @@ def claim(layout: Layout) -> Iterator[Path]:
 
 
 def _discard(layout: Layout) -> None:
-    if not layout.recovery_plan.exists():
+    if not exists(layout.recovery_plan):
         shutil.rmtree(layout.recovery, ignore_errors=True)
 
 
 def former_folder(layout: Layout) -> Path:
     """Where the present cluster will be kept. Raises AdminError."""
-    if not layout.genesis.exists():  # a new site, or one that still waits for the other sites
+    if not exists(layout.genesis):  # a new site, or one that still waits for the other sites
         return layout.former / f"unfounded-{read_cluster(layout.root).cluster_id[:8]}"
     genesis_hash = load_genesis(layout.root).record.hash()
     return layout.former / genesis_hash.hex()[:8]
@@ -107,10 +108,10 @@ def former_folder(layout: Layout) -> Path:
 def check_movable(layout: Layout, dropped_keys: Iterable[Path] = ()) -> None:
     """Raise RefusedChangeError if one of the renames in `finish` would fail."""
     former = former_folder(layout)
-    if former.exists():
+    if exists(former):
         raise RefusedChangeError(f"{former} is needed for the old volumes: move it away")
     for volume in layout.members.glob("*"):
-        if volume.is_symlink() and not volume.exists():
+        if volume.is_symlink() and not exists(volume):
             raise RefusedChangeError(
                 f"{volume} is a link to {volume.readlink()}, which is gone. Create that folder on "
                 "a new disk, or remove the link to put the new member next to the cluster's files"
@@ -125,7 +126,7 @@ def check_movable(layout: Layout, dropped_keys: Iterable[Path] = ()) -> None:
                 "the mount for good, and put the copy in its place"
             )
     for path in (*folders, *moved, *_on_own_disks(layout)):
-        if path.is_dir() and not os.access(path, os.W_OK):
+        if is_dir(path) and not os.access(path, os.W_OK):
             raise RefusedChangeError(f"the recovery must change {path}: make it writable")
 
 
@@ -137,7 +138,7 @@ def _is_mounted(path: Path) -> bool:
 
 def _volumes(layout: Layout) -> list[Path]:
     entries = sorted(layout.members.glob("*"))
-    return [entry for entry in entries if entry.is_dir() and entry.name != "lost+found"]
+    return [entry for entry in entries if is_dir(entry) and entry.name != "lost+found"]
 
 
 def _on_own_disks(layout: Layout) -> list[Path]:
@@ -172,7 +173,7 @@ def stage(
     write_manifest(new, manifest, manifest.metadata.generation + 1)
     store_cluster(new, _next_cluster_file(read_cluster(layout.root), manifest))
     # If a rotation was unfinished, use the new admin key. The old key may have leaked.
-    if layout.next_admin_key.exists():
+    if exists(layout.next_admin_key):
         replace_file(new.admin_key, layout.next_admin_key.read_bytes())
 
     names = [str(path.relative_to(layout.root)) for path in _retired(layout, dropped_keys)]
@@ -191,7 +192,7 @@ def stage(
 def _retired(layout: Layout, dropped_keys: Iterable[Path]) -> list[Path]:
     """The files that are valid only with the present genesis."""
     keys = list(dropped_keys)
-    if layout.next_admin_key.exists():
+    if exists(layout.next_admin_key):
         keys += [layout.admin_key, layout.next_admin_key]
     return [
         *sorted({*_volumes(layout)} - {*_on_own_disks(layout)}),
@@ -242,16 +243,16 @@ def finish(layout: Layout) -> None:
 
     Raises OSError.
     """
-    if not layout.recovery_plan.exists():
+    if not exists(layout.recovery_plan):
         return
     plan = msgspec.json.decode(layout.recovery_plan.read_bytes(), type=_Plan)
     sync_directory(layout.recovery)  # an earlier run may have died between a rename and its sync
     # Old and new files have the same names. While `old` exists, no new file has been moved in, so a
     # second run cannot retire a new file by mistake.
     old = layout.recovery / _OLD
-    if old.exists():
+    if exists(old):
         for name in plan.retire:
-            if (layout.root / name).exists():
+            if exists(layout.root / name):
                 _move(layout.root / name, old / name)
         for volume in map(layout.volume, plan.own_disks):
             kept = volume / BEFORE_RECOVERY / Path(plan.former).name
@@ -270,7 +271,7 @@ def finish(layout: Layout) -> None:
 
 def finish_interrupted(layout: Layout) -> None:
     """Finish a switch whose process has died. Raises AlreadyRunningError, OSError."""
-    if not layout.recovery_plan.exists():
+    if not exists(layout.recovery_plan):
         return
     lock = SupervisorLock.take(layout)
     try:

@@ -32,6 +32,7 @@ from dwcp_operator.status.readiness import inconsistency_in
 from dwcp_protocol.messages.records import EpochRecord
 from dwcp_protocol.messages.sites import Policy
 from dwcp_runtime.files.large_files import scratch_directory
+from dwcp_runtime.files.paths import exists
 from dwcp_runtime.progress import STALL_S, OnProgress, ignore_progress
 from dwcp_runtime.text.differences import describe_allowance
 
@@ -49,11 +50,11 @@ def implied_manifest(data_dir: Path, default: Path, *, create: bool) -> Path | N
     Return None if the cluster already exists, or should not be created.
     """
     layout = Layout(data_dir)
-    if layout.cluster_file.exists():
+    if exists(layout.cluster_file):
         return None
     # A backup without a cluster means that a restore was interrupted. Use the restore's manifest,
     # because the default manifest would create an empty cluster.
-    if layout.backup.exists():
+    if exists(layout.backup):
         return layout.manifest
     if create or data_dir == _DEFAULT_DIRECTORY:
         return default
@@ -68,7 +69,7 @@ def dry_run(
 ) -> Update:
     """Check the manifest, and return what applying it would change. Raises LocalError."""
     layout = Layout(data_dir.absolute())
-    if layout.cluster_file.exists():
+    if exists(layout.cluster_file):
         return preview(layout, wanted)
     check_new(data_dir, wanted)
     if wanted.spec.restore is not None:
@@ -113,7 +114,7 @@ def update_warnings(data_dir: Path, update: Update) -> Iterator[str]:
             )
     if spec.policy and (allowance := describe_allowance(spec.policy.encoded())):
         yield f"{allowance}. Further puts are refused: see {HOW_TO}#plan-how-much-you-can-write"
-    if update.changes and spec.policy and layout.admin_key.exists():
+    if update.changes and spec.policy and exists(layout.admin_key):
         warning = asyncio.run(_read_only_warning(data_dir, spec.policy.encoded()))
         if warning:
             yield warning

@@ -30,6 +30,7 @@ from dwcp_replica.durable.faults import DiskFailure
 from dwcp_replica.durable.files import NO_SPACE
 from dwcp_replica.durable.segment import SALT_BYTES, SegmentHeader, encode_record
 from dwcp_runtime.files.atomic import make_directory, replace_file
+from dwcp_runtime.files.paths import matching
 
 _SUFFIX: Final = ".kept"
 
@@ -68,7 +69,7 @@ class Archive:
         self.first_epoch = 0
         """The oldest epoch whose evidence is still needed."""
         self._lock = threading.Lock()
-        self._sizes = {file.name: file.stat().st_size for file in path.glob(f"*{_SUFFIX}")}
+        self._sizes = {file.name: file.stat().st_size for file in matching(path, f"*{_SUFFIX}")}
 
     def size_bytes(self, epoch: int) -> int:
         """The size of an epoch's evidence. Does not block."""

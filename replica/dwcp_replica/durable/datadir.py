@@ -62,6 +62,7 @@ from dwcp_runtime.files.atomic import (
     sync_directory,
 )
 from dwcp_runtime.files.gitignore import GITIGNORE, ignore_data_directory
+from dwcp_runtime.files.paths import exists, is_dir
 from dwcp_runtime.identity import Ed25519Signer, KeyFileError
 from dwcp_runtime.tls import self_signed
 
@@ -121,7 +122,7 @@ class DataDirectory:
         Raises MissingDirectory, DirectoryLocked, ForeignDirectory or LostIdentity if the directory
         is unusable. Raises DiskFailure if the disk cannot be read or written.
         """
-        if not path.is_dir():
+        if not is_dir(path):
             raise MissingDirectory(
                 f"there is no directory {path}: mount the member's volume there, or make an "
                 "empty directory for a new member"
@@ -255,7 +256,7 @@ class DataDirectory:
         self._mark(marker_name(max(version, CLUSTER_VERSION_MIN)))
 
     def _mark(self, name: str) -> None:
-        if not (self.path / name).exists():
+        if not exists(self.path / name):
             self._store(name, b"")
 
     def _store(self, name: str, data: bytes) -> None:
@@ -332,7 +333,7 @@ class DataDirectory:
 def check_version(path: Path) -> None:
     """Raise ForeignDirectory if the member in this directory needs another version of DWCP."""
     genesis = path / _GENESIS
-    if genesis.exists() and has_other_format(genesis.read_bytes()):
+    if exists(genesis) and has_other_format(genesis.read_bytes()):
         raise ForeignDirectory(f"{path}: {OTHER_FORMAT}")
     check_cluster_version(path)
 
@@ -351,7 +352,7 @@ def check_cluster_version(path: Path) -> None:
 
 def _check_ours(path: Path) -> None:
     """Refuse a directory that holds unrelated files. Call this before writing to the directory."""
-    if (path / _MEMBER).exists():
+    if exists(path / _MEMBER):
         return
     names = {entry.name for entry in path.iterdir() if not entry.match(DRAFTS)}
     if foreign := sorted(names - _BEFORE_MEMBER):
@@ -388,7 +389,7 @@ def _lock(path: Path) -> int:
 
 def _open_member(path: Path, name: str, cluster: str) -> MemberFile:
     """Return the directory's member. At the first start, create it."""
-    if not (path / _MEMBER).exists():
+    if not exists(path / _MEMBER):
         return _make_member(path, name, cluster)
     member = _read_member(path / _MEMBER)
     _check_not_removed(path)
@@ -399,12 +400,12 @@ def _open_member(path: Path, name: str, cluster: str) -> MemberFile:
         )
     rekey.finish(path, member)
     for file in _KEYS:
-        if not (path / file).exists():
+        if not exists(path / file):
             raise LostIdentity(f"{path} has lost {file}: {_REPLACE}")
     # With an empty log, the member would forget its votes and could vote twice (epochs.md, On disk
     # first).
     log = path / _WAL
-    if not log.is_dir() or ((path / _LOG_OPENED).exists() and not any(log.iterdir())):
+    if not is_dir(log) or (exists(path / _LOG_OPENED) and not any(log.iterdir())):
         raise LostIdentity(f"{path} has lost its log, {_WAL}/: {_REPLACE}")
     return member
 
@@ -431,11 +432,11 @@ def _make_member(path: Path, name: str, cluster: str) -> MemberFile:
     not signed any votes.
     """
     ignore_data_directory(path)
-    if not (path / rekey.KEY).exists():
+    if not exists(path / rekey.KEY):
         rekey.create_key(path / rekey.KEY)
-    if not (path / "tls.key").exists():
+    if not exists(path / "tls.key"):
         replace_file(path / "tls.key", self_signed.make_key_pem())
-    if not (path / "tls.crt").exists():
+    if not exists(path / "tls.crt"):
         pem = self_signed.make_certificate_pem((path / "tls.key").read_bytes(), name)
         replace_file(path / "tls.crt", pem, mode=PUBLIC)
     make_directory(path / _WAL)

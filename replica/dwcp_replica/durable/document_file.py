@@ -24,6 +24,7 @@ from dwcp_runtime import system
 from dwcp_runtime.documents.errors import DocumentFileError, DocumentFileFull
 from dwcp_runtime.documents.file import SQLITE_ERRORS, DocumentFile, head_row
 from dwcp_runtime.files.atomic import sync_directory
+from dwcp_runtime.files.paths import exists, matching
 
 STEP_S: Final = 0.005
 _DAMAGE: Final = ("SQLITE_CORRUPT", "SQLITE_NOTADB", "SQLITE_IOERR_READ", "SQLITE_IOERR_CORRUPTFS")
@@ -162,7 +163,7 @@ class MemberDocumentFile(DocumentFile):
             shutil.rmtree(self._drafts, ignore_errors=True)
 
     def _size_bytes(self) -> int:
-        return sum(path.stat().st_size for path in self.path.parent.glob(f"{self.path.name}*"))
+        return sum(path.stat().st_size for path in matching(self.path.parent, f"{self.path.name}*"))
 
     def _switch_to(self, draft: Path) -> None:
         self._db.close()
@@ -180,4 +181,4 @@ class MemberDocumentFile(DocumentFile):
 
 def _has_log(database: Path) -> bool:
     log = database.with_name(f"{database.name}-wal")
-    return log.exists() and log.stat().st_size > 0
+    return exists(log) and log.stat().st_size > 0

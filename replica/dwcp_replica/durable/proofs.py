@@ -14,6 +14,7 @@ import msgspec
 from dwcp_protocol.messages.status import FORGED_ANSWER, EvidenceView
 from dwcp_replica.durable.faults import DiskFailure
 from dwcp_runtime.files.atomic import DirectorySyncError, make_directory, replace_file
+from dwcp_runtime.files.paths import matching
 
 PROOFS_MAX: Final = 256
 """How many proofs are kept. Older proofs are deleted, since those liars were removed long ago."""
@@ -51,4 +52,4 @@ class ProofArchive:
 
     def _files(self) -> list[Path]:
         """The proofs' files, oldest first."""
-        return sorted(self._archive.glob("*.proof"), key=lambda path: path.stat().st_mtime_ns)
+        return sorted(matching(self._archive, "*.proof"), key=lambda path: path.stat().st_mtime_ns)

@@ -24,6 +24,7 @@ from dwcp_replica.durable.files import has_content
 from dwcp_replica.durable.segment import DamageKind, SegmentError, SegmentHeader, scan_segment
 from dwcp_replica.durable.sync_mark import read_sync_mark
 from dwcp_runtime.files.atomic import replace_file
+from dwcp_runtime.files.paths import exists, matching
 
 STATE: Final = "state.json"
 SYNC_FAILED: Final = "sync-failed"
@@ -98,10 +99,10 @@ def recover(directory: Path, binding: bytes) -> RecoveredLog:
     `binding` identifies this member, and must match the header of each segment.
     """
     log = RecoveredLog(LogState())
-    numbers = [int(path.stem) for path in directory.glob("[0-9]" * 16 + ".seg")]
+    numbers = [int(path.stem) for path in matching(directory, "[0-9]" * 16 + ".seg")]
     path = directory / STATE
     try:
-        if numbers or path.exists() or read_sync_mark(directory):
+        if numbers or exists(path) or read_sync_mark(directory):
             state = msgspec.json.decode(path.read_bytes(), type=LogState)
             log.state = msgspec.structs.replace(state, segment=max([state.segment, *numbers]))
             log.damage = state.damage
@@ -144,7 +145,7 @@ def _read_segment(log: RecoveredLog, path: Path, number: int, binding: bytes) ->
     if scan.damage:
         _cut_tail(log, path, data[scan.end :], scan.damage)
     note = path.with_name(SYNC_FAILED)
-    if is_last and note.exists():
+    if is_last and exists(note):
         # After a failed sync, the data may exist only in the kernel's cache. Write it again.
         replace_file(path, data[: scan.end])
         note.unlink()

@@ -22,6 +22,7 @@ from msgspec import Struct
 
 from dwcp_replica.durable.files import erase_file
 from dwcp_runtime.files.atomic import replace_file, sync_directory
+from dwcp_runtime.files.paths import exists
 from dwcp_runtime.identity import Ed25519Signer, KeyFileError
 
 MEMBER: Final = "member.json"
@@ -53,7 +54,7 @@ def write_member(path: Path, member: MemberFile) -> None:
 
 def next_key(path: Path) -> Ed25519Signer | None:
     """Return the next key, or None if there is none. Raises KeyFileError."""
-    return Ed25519Signer.load(path / NEXT) if (path / NEXT).exists() else None
+    return Ed25519Signer.load(path / NEXT) if exists(path / NEXT) else None
 
 
 def make_next_key(path: Path) -> Ed25519Signer:
@@ -80,7 +81,7 @@ def adopt(path: Path, member: MemberFile) -> MemberFile:
     assert following is not None, "there is no next key to adopt"
     # The rename in `finish` unlinks the old key file. Keep a hard link, so that we can still
     # overwrite the old key's bytes afterwards.
-    if not (path / OLD).exists():
+    if not exists(path / OLD):
         (path / OLD).hardlink_to(path / KEY)
     later = msgspec.structs.replace(
         member, identity=following.public_key.hex(), former=(*member.former, member.identity)
@@ -99,7 +100,7 @@ def finish(path: Path, member: MemberFile) -> None:
     if following is not None and following.public_key.hex() == member.identity:
         (path / NEXT).rename(path / KEY)
         sync_directory(path)
-    if not (path / OLD).exists():
+    if not exists(path / OLD):
         return
     if _is_key(path / OLD, member.identity):
         # The change was not committed, so this is still the current key. Do not overwrite it.

@@ -25,6 +25,7 @@ from dwcp_protocol.messages.chain import EntryHeader
 from dwcp_protocol.messages.epoch_chain import CertifiedRecord
 from dwcp_replica.consensus.effects import EntryRecord, EpochBegun, Record, expanded
 from dwcp_replica.durable.segment import SegmentError, read_payloads
+from dwcp_runtime.files.paths import matching
 
 _decoder = msgspec.msgpack.Decoder(Record)
 
@@ -40,7 +41,7 @@ def retire(segments: Sequence[Path], archive: Path, retention_bytes: int) -> Non
                 archive.mkdir(exist_ok=True)
                 path.replace(archive / path.name)
         path.unlink(missing_ok=True)
-    for path in sorted(archive.glob("*.seg"), reverse=True):
+    for path in sorted(matching(archive, "*.seg"), reverse=True):
         retention_bytes -= path.stat().st_size
         if retention_bytes < 0:
             path.unlink()
@@ -64,7 +65,9 @@ class RetainedLog:
 
         Both this call and the returned iterator do blocking I/O.
         """
-        names = {path.name for place in (self.wal, self.archive) for path in place.glob("*.seg")}
+        names = {
+            path.name for place in (self.wal, self.archive) for path in matching(place, "*.seg")
+        }
         wanted = last.hash()
         missing = last.index - after
         plan: list[tuple[str, list[bytes]]] = []

@@ -30,6 +30,7 @@ from dwcp_replica.durable.segment import (
 )
 from dwcp_replica.durable.sync_mark import SYNC_MARK, read_sync_mark
 from dwcp_runtime.files.atomic import PIECE_BYTES
+from dwcp_runtime.files.paths import matching
 
 
 def log_pieces(name: str, data: bytes) -> Iterator[Piece]:
@@ -62,7 +63,7 @@ def has_whole_log(directory: Path, read: Callable[[Path], bytes]) -> bool:
         read(directory / SYNC_MARK)  # refuses a hostile file
         synced = read_sync_mark(directory)
         state = msgspec.json.decode(read(directory / STATE), type=LogState)
-        last = max((*directory.glob("[0-9]*.seg"), segment_path(directory, state.segment)))
+        last = max((*matching(directory, "[0-9]*.seg"), segment_path(directory, state.segment)))
         data = read(last)
         scan = scan_segment(SegmentHeader.decode(data), data, synced)
         return state.damage is None and scan.damage in (None, DamageKind.UNFINISHED)

@@ -71,6 +71,7 @@ from dwcp_replica.durable.lmdb_records import MAP_BYTES, LmdbRecords
 from dwcp_replica.store.digest import EMPTY
 from dwcp_runtime import system
 from dwcp_runtime.files.atomic import make_directory, replace_file, sync_directory
+from dwcp_runtime.files.paths import exists
 from dwcp_runtime.progress import OnProgress, Progress, ignore_progress
 
 CHECK_AT_START_S: Final = 0.25
@@ -179,7 +180,7 @@ class StateDirectory:
         """
         marker = path / _DAMAGED
         directory = cls._open(path, map_bytes, has_checksums=has_checksums)
-        is_marked = marker.exists()
+        is_marked = exists(marker)
         has_records = directory.records.digest() != EMPTY.digest
         needs_repair = (is_marked and has_records) or directory._finds_damage(check_s)
         if needs_repair:
@@ -427,7 +428,7 @@ class StateDirectory:
 
 
 def _open_live(path: Path, map_bytes: int, *, has_checksums: bool) -> LmdbRecords:
-    if (path / _HEADER).exists():
+    if exists(path / _HEADER):
         with suppress(FileNotFoundError, *DAMAGE):
             if restore_header(path):
                 return LmdbRecords(path / _LIVE, map_bytes, has_checksums=has_checksums)

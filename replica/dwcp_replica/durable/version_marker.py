@@ -9,6 +9,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
+from dwcp_runtime.files.paths import matching
+
 _PREFIX: Final = "cluster-version-"
 
 
@@ -19,5 +21,5 @@ def marker_name(version: int) -> str:
 
 def marked_version(volume: Path) -> int | None:
     """The highest cluster version that a volume is marked with, or None for a new member's."""
-    numbers = (marker.name.removeprefix(_PREFIX) for marker in volume.glob(f"{_PREFIX}*"))
+    numbers = (marker.name.removeprefix(_PREFIX) for marker in matching(volume, f"{_PREFIX}*"))
     return max((int(number) for number in numbers if number.isdecimal()), default=None)

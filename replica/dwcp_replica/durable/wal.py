@@ -85,6 +85,7 @@ from dwcp_replica.durable.segment import HEADER_BYTES, SALT_BYTES, SegmentHeader
 from dwcp_replica.durable.sync_mark import SyncMark
 from dwcp_runtime import system
 from dwcp_runtime.files.atomic import make_directory, replace_file, sync_directory
+from dwcp_runtime.files.paths import matching
 
 SEGMENT_BYTES: Final = 64 * 1024 * 1024
 WRITE_BYTES: Final = 256 * 1024
@@ -327,7 +328,7 @@ class Wal:
         # Measure the segments that stay. The old ones may be damaged, or even missing.
         self._other_bytes = sum(path.stat().st_size for path in self.segments_before(self.segment))
         retire(paths, archive, retention_bytes)
-        for dropped in sorted(self._directory.glob("*.dropped"))[:-DROPPED_FILES_MAX]:
+        for dropped in sorted(matching(self._directory, "*.dropped"))[:-DROPPED_FILES_MAX]:
             dropped.unlink()
 
     @property

@@ -36,6 +36,7 @@ from dwcp_replica.store.backup.state import Importer
 from dwcp_runtime.documents.errors import DocumentFileError
 from dwcp_runtime.documents.file import DocumentFile
 from dwcp_runtime.files.atomic import PIECE_BYTES, pieces_of, replace_file
+from dwcp_runtime.files.paths import exists
 from dwcp_runtime.identity import Ed25519Verifier
 from dwcp_runtime.net.dial import connect_blocking
 from dwcp_runtime.progress import OnProgress, counted, ignore_progress
@@ -55,7 +56,7 @@ class RestoreError(Exception):
 
 def is_due(directory: DataDirectory, signed: SignedGenesis) -> bool:
     """True if the genesis names a backup that this member still has to restore."""
-    if signed.origin is None or (directory.path / DONE).exists():
+    if signed.origin is None or exists(directory.path / DONE):
         return False
     return not any(directory.wal_path.iterdir())
 

@@ -23,6 +23,7 @@ from msgspec.structs import astuple
 from dwcp_protocol.cluster.backup import RESULT_MARKS_MAX, RESULTS_HASH_BYTES, ResultMark
 from dwcp_replica.store.machine import ResultMarks
 from dwcp_runtime.files.atomic import PRIVATE
+from dwcp_runtime.files.paths import exists
 
 _MARK: Final = struct.Struct(f">QL{RESULTS_HASH_BYTES}sQQ?")
 _SLOT: Final = struct.Struct(f">{_MARK.size}sL")
@@ -38,7 +39,7 @@ class ResultsFile(ResultMarks):
 
     def read(self, after: int) -> tuple[ResultMark, ...]:
         """Return the marks of the entries with an index greater than `after`. Raises OSError."""
-        data = self._path.read_bytes() if self._path.exists() else b""
+        data = self._path.read_bytes() if exists(self._path) else b""
         whole_bytes = len(data) - len(data) % _SLOT.size
         slots = _SLOT.iter_unpack(data[:whole_bytes])
         marks = (ResultMark(*_MARK.unpack(mark)) for mark, crc in slots if zlib.crc32(mark) == crc)

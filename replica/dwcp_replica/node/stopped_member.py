@@ -28,6 +28,7 @@ from dwcp_replica.node.results_file import ResultsFile
 from dwcp_runtime.files.atomic import pieces_of
 from dwcp_runtime.files.client_directory import GENESIS_FILE
 from dwcp_runtime.files.large_files import NoRoomError, copy_gradually, scratch_directory
+from dwcp_runtime.files.paths import exists, is_file, matching
 from dwcp_runtime.identity import Ed25519Signer
 
 DOCUMENT_FILES: Final = ("documents.db", "documents.db-wal")
@@ -44,7 +45,7 @@ _OUR_ERRORS: Final = frozenset({*NO_SPACE, errno.ENOMEM, errno.EAGAIN, errno.EMF
 
 def is_volume(path: Path) -> bool:
     """True if this directory has, or once had, a member's data."""
-    return any((path / name).exists() for name in (MEMBER, "wal", _STATE_FILE))
+    return any(exists(path / name) for name in (MEMBER, "wal", _STATE_FILE))
 
 
 def volumes_in(path: Path) -> list[Path]:
@@ -52,13 +53,15 @@ def volumes_in(path: Path) -> list[Path]:
     if is_volume(path):
         return [path]
     return sorted(
-        folder for folder in path.glob("*") if folder.name != "lost+found" and is_volume(folder)
+        folder
+        for folder in matching(path, "*")
+        if folder.name != "lost+found" and is_volume(folder)
     )
 
 
 def is_retired(volume: Path) -> bool:
     """True if the member was removed from its cluster, and has erased its key."""
-    return (volume / "removed.json").exists() and not (volume / KEY).exists()
+    return exists(volume / "removed.json") and not exists(volume / KEY)
 
 
 def signers_on(volume: Path) -> list[Signer]:
@@ -84,7 +87,7 @@ def pieces_on(volume: Path) -> Iterator[Piece]:
         return
     for signer in signers_on(volume):
         yield Piece("key", signer.public_key)
-    segments = sorted(volume.glob("wal/*.seg"))
+    segments = sorted(matching(volume / "wal", "*.seg"))
     if not segments:
         yield damage("the log is missing")
     elif not has_whole_log(volume / "wal", _content):
@@ -107,7 +110,7 @@ def records_on(volume: Path) -> Iterator[Piece]:
 
 def _read(path: Path, read: Callable[[Path], Iterator[Piece]]) -> Iterator[Piece]:
     try:
-        if path.exists():
+        if exists(path):
             yield from read(_regular(path))
     except ForeignDirectory as error:
         yield damage(str(error))
@@ -122,7 +125,7 @@ def _regular(path: Path, size_bytes_max: int = _FILE_BYTES_MAX) -> Path:
 
     The file's folder may be a link, because some users keep the log on another disk.
     """
-    if path.is_symlink() or not path.is_file():
+    if path.is_symlink() or not is_file(path):
         raise OSError(errno.EINVAL, "it is not a regular file")
     if path.stat().st_size > size_bytes_max:
         raise OSError(errno.EINVAL, "it is too large")

@@ -38,6 +38,7 @@ from dwcp_protocol.messages.records import (
     is_complete,
 )
 from dwcp_runtime.files.atomic import PUBLIC, replace_file
+from dwcp_runtime.files.paths import exists, is_dir, is_file
 from dwcp_runtime.identity import Ed25519Signer, Ed25519Verifier, KeyFileError
 from dwcp_runtime.net.addresses import split_address
 from dwcp_runtime.tls.trust import ReloadingAuthority, Trust, pinned
@@ -107,7 +108,7 @@ def no_cluster(directory: Path) -> str:
 
     The advice in the message depends on which files the directory contains.
     """
-    names = {path.name for path in directory.iterdir()} if directory.is_dir() else set()
+    names = {path.name for path in directory.iterdir()} if is_dir(directory) else set()
     if {"cluster.json", "former"} <= names:
         advice = (
             "its recovery is unfinished. Wait for it, or continue it with "
@@ -124,9 +125,9 @@ def no_cluster(directory: Path) -> str:
         advice = f"it has never started. Start it with `dwcp up {data_flag(directory)}`"
     elif GENESIS_FILE in names:
         advice = "these are a client's files. This command needs the cluster's own directory"
-    elif names or directory.is_file():
+    elif names or is_file(directory):
         advice = "name the right directory"
-    elif directory == Path(".dwcp") and Path(GENESIS_FILE).exists():
+    elif directory == Path(".dwcp") and exists(Path(GENESIS_FILE)):
         advice = "the cluster's files are in the current directory. Name it with `--data .`"
     else:
         options = "" if directory == Path(".dwcp") else f" --create {data_flag(directory)}"
@@ -180,7 +181,7 @@ def read_directory_for_client(
 
 
 def _public_address(file: Path) -> str | None:
-    if not file.exists():
+    if not exists(file):
         return None
     address = file.read_text().strip()
     split_address(address)
@@ -188,7 +189,7 @@ def _public_address(file: Path) -> str | None:
 
 
 def _device(file: Path) -> DeviceName | None:
-    return msgspec.json.decode(file.read_bytes(), type=DeviceName) if file.exists() else None
+    return msgspec.json.decode(file.read_bytes(), type=DeviceName) if exists(file) else None
 
 
 def new_genesis_in(directory: Path, known: EpochRecord) -> SignedGenesis | None:
@@ -225,7 +226,7 @@ def parse_files(files: Mapping[str, bytes]) -> ClientFiles:
 def cluster_files(directory: Path) -> dict[str, bytes]:
     """Read the files that are the same for all clients. Raises OSError."""
     paths = (directory / name for name in CLUSTER_FILES)
-    return {path.name: path.read_bytes() for path in paths if path.exists()}
+    return {path.name: path.read_bytes() for path in paths if exists(path)}
 
 
 def write_cluster_files(directory: Path, files: Mapping[str, bytes]) -> None:
@@ -269,7 +270,7 @@ def stored_records(directory: Path) -> tuple[CertifiedRecord, ...]:
     Raises msgspec.DecodeError, OSError.
     """
     file = directory / EPOCHS_FILE
-    return read_records(file.read_bytes()) if file.exists() else ()
+    return read_records(file.read_bytes()) if exists(file) else ()
 
 
 def learned_records(
@@ -309,7 +310,7 @@ def _authority(path: Path) -> ssl.SSLContext | None:
 
     Raises ssl.SSLError.
     """
-    return ReloadingAuthority.from_file(path) if path.exists() else None
+    return ReloadingAuthority.from_file(path) if exists(path) else None
 
 
 def trust_in(directory: Path) -> Trust:

@@ -11,6 +11,8 @@ import re
 from pathlib import Path
 from typing import Final
 
+from dwcp_runtime.files.paths import exists
+
 GITIGNORE: Final = ".gitignore"
 _DATA_COMMENT: Final = "# Added by DWCP: a cluster's private keys and data."
 _BACKUPS: Final = "/*.dwcpbackup*"
@@ -31,7 +33,7 @@ def ignore_data_directory(directory: Path) -> None:
         return
     # The current directory or the root of a repository may also hold the user's own files. There,
     # ignore only DWCP's private files. In any other directory, ignore everything.
-    is_shared = directory.samefile(os.curdir) or (directory / ".git").exists()
+    is_shared = directory.samefile(os.curdir) or exists(directory / ".git")
     patterns = _PRIVATE_DATA if is_shared else ("*",)
     _append(directory, _DATA_COMMENT, *patterns)
 
@@ -60,12 +62,12 @@ def ignore_archive(directory: Path) -> None:
 
 def _is_in_repository(directory: Path) -> bool:
     directory = directory.resolve()
-    return any((folder / ".git").exists() for folder in (directory, *directory.parents))
+    return any(exists(folder / ".git") for folder in (directory, *directory.parents))
 
 
 def _has_line(directory: Path, line: str) -> bool:
     file = directory / GITIGNORE
-    return file.exists() and os.fsencode(line) in file.read_bytes().splitlines()
+    return exists(file) and os.fsencode(line) in file.read_bytes().splitlines()
 
 
 def _append(directory: Path, *lines: str) -> None:

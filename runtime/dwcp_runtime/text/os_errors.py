@@ -32,7 +32,7 @@ def describe(error: OSError) -> str:
     # A failed rename has two file names. Show the target, because the user chose that name.
     path = Path(_DRAFT_SUFFIX.sub("", str(error.filename2 or error.filename)))
     if error.errno == errno.ENOENT:
-        if os.path.isdir(path.parent):  # noqa: PTH112 - Path.is_dir can raise PermissionError
+        if path.parent.is_dir():
             return f"{path} does not exist: check the name"
         return f"the directory {path.parent} does not exist: check the name, or create it"
     if error.errno in (errno.EACCES, errno.EPERM):

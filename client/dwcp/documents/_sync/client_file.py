@@ -48,6 +48,7 @@ from dwcp_runtime.documents.file import (
     insert_operations,
     replace_document,
 )
+from dwcp_runtime.files.paths import exists, is_file
 
 _SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS cluster_facts(
@@ -101,7 +102,7 @@ class ClientFile(DocumentFile):
 
     def _connect(self) -> None:
         try:
-            was_truncated = self.path.is_file() and not self.path.stat().st_size
+            was_truncated = is_file(self.path) and not self.path.stat().st_size
             if not was_truncated:
                 self._connect_with_schema()
                 return
@@ -129,13 +130,13 @@ class ClientFile(DocumentFile):
     def has_unsent(self) -> bool:
         """True if some edits are not safe yet. This is much faster than loading the documents."""
         with self._transaction() as db:
-            return self._damaged.exists() or bool(
+            return exists(self._damaged) or bool(
                 db.execute("SELECT 1 FROM waiting LIMIT 1").fetchall()
             )
 
     def read(self, own_key: bytes) -> None:
         """Read the file, and repair it if it is damaged. Raises DocumentFileError."""
-        if not self._damaged.exists():
+        if not exists(self._damaged):
             self._rows = read_rows(self._db)
             if not self._rows.is_damaged:
                 return
