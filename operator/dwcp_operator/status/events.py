@@ -225,7 +225,7 @@ class Warnings:
     warn about missing votes as follows:
 
     - during a planned start or update: never
-    - if a member's process has stopped unexpectedly: at once
+    - if a member's process that we saw running has stopped unexpectedly: at once
     - otherwise: after PATIENCE_S
 
     Outages add up until the cluster has been available for PATIENCE_S. Otherwise a cluster that
@@ -235,6 +235,7 @@ class Warnings:
     def __init__(self) -> None:
         self._since: dict[tuple[EventReason, str], float] = {}
         self._reported: set[tuple[EventReason, str]] = set()
+        self._seen_running: set[str] = set()
         self._outage_s = 0.0
         self._outage_ended_s = 0.0
 
@@ -243,7 +244,12 @@ class Warnings:
 
         Call this in every round of the reconcile loop. `status` must include all conditions.
         """
-        problems = {(problem.reason, problem.identity): problem for problem in _problems(status)}
+        names = {member.name for member in status.members}
+        stopped = {member.name for member in status.members if member.role == "stopped"}
+        crashed = stopped & self._seen_running
+        self._seen_running = (names - stopped) | crashed
+        found = _problems(status, has_crashed=bool(crashed))
+        problems = {(problem.reason, problem.identity): problem for problem in found}
         if _OUTAGE in self._since:
             self._outage_s = monotonic_s - self._since[_OUTAGE]
             self._outage_ended_s = monotonic_s
@@ -271,15 +277,14 @@ def votes_needed(status: ClusterStatus, quorum: int) -> int:
     return 0 if is_expected or is_hibernated or not status.members else quorum
 
 
-def _problems(status: ClusterStatus) -> Iterator[_Problem]:
+def _problems(status: ClusterStatus, *, has_crashed: bool) -> Iterator[_Problem]:
     shown = {condition.type: condition for condition in status.conditions}
     available = shown["Available"]
     degraded = shown["Degraded"]
     risk = shown["QuorumAtRisk"]
     is_planned = degraded.status == "False" and degraded.reason in PLANNED
     has_begun = available.reason not in _EXPECTED
-    has_stopped = not is_planned and any(member.role == "stopped" for member in status.members)
-    patience_s = 0.0 if has_stopped else PATIENCE_S
+    patience_s = 0.0 if has_crashed and not is_planned else PATIENCE_S
     if has_begun and not is_planned:
         if missing := [m.name for m in status.members if not m.ready]:
             note = f"not voting: {listed(missing)}"

@@ -129,6 +129,15 @@ def test_a_slow_creation_and_waking_up_cause_no_warning() -> None:
     assert timeline.warnings == []
 
 
+def test_starting_a_stopped_cluster_warns_only_if_it_takes_long() -> None:
+    timeline = Timeline()
+    timeline.see(*[STOPPED] * 4)
+    timeline.see(*[SILENT] * 2, *[STOPPED] * 2)
+    assert timeline.warnings == []
+    timeline.see(*[SILENT] * 2, *[STOPPED] * 2, for_s=10)
+    assert "Unavailable" in timeline.warnings
+
+
 def test_a_member_that_stays_in_another_term_ends_readiness() -> None:
     timeline = running()
     astray = replace(VOTING, report=healthy_report(seen_at=NOW, view=9))
