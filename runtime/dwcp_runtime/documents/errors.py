@@ -15,7 +15,10 @@ _log = logging.getLogger("dwcp")
 
 
 class DocumentFileError(DWCPError):
-    """The file cannot be read, written or synced. Changes after the last commit are lost."""
+    """The file of documents cannot be used, for example because another process has it open.
+
+    If a write or a sync has failed, the changes after the last commit are lost.
+    """
 
 
 class DocumentFileFull(DocumentFileError, NotExecuted):  # noqa: N818 - a temporary condition
