@@ -46,7 +46,8 @@ if TYPE_CHECKING:
 DEFAULT_MANIFEST: Final = Path(__file__).with_name("quickstart.yaml")
 OLD_EXPORTS_WARNING: Final = (
     "exported clients need new files, because the files that you exported work only with the old "
-    "cluster. Once the new cluster runs, export the clients again with `dwcp admin client export`"
+    "cluster. Once the new cluster runs, export the clients again with `dwcp admin client export`, "
+    "and enroll your devices again"
 )
 
 

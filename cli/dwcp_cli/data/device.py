@@ -174,7 +174,8 @@ def _check(wanted: _Wanted, directory: Path, enrolled: Device | None) -> None:
         fail(
             EXIT_REFUSED,
             f"{name} is no longer enrolled. If it was revoked, leave it out, or delete {directory} "
-            f"to give it a new key. If its key is safe, name it as {name}={stored_key.hex()}",
+            f"to give it a new key. A restore also drops later enrollments. If its key is safe, "
+            f"name it as {name}={stored_key.hex()}",
         )
 
 
