@@ -155,7 +155,9 @@ def _spawn(command: list[str], log: Path) -> int:
         (os.POSIX_SPAWN_DUP2, 1, 2),
         *((os.POSIX_SPAWN_CLOSE, number) for number in _inheritable()),
     ]
-    return os.posix_spawn(program, command, environment(), file_actions=actions, setsid=True)
+    # conda-forge builds Python without the option `setsid`. The program keeps the process's id.
+    detached = ["setsid", program, *command[1:]]
+    return os.posix_spawnp("setsid", detached, environment(), file_actions=actions)
 
 
 def _inheritable() -> list[int]:
