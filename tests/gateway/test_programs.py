@@ -25,6 +25,7 @@ from support.peers.packages import conda_with, java_with, node_with, python_with
 from support.replica.harness import Http, Operator, Processes
 from support.replica.ports import free_port
 from support.sandbox.shell import tail, wait_until
+from support.urls import open_url
 from support.wait import until_sync
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -66,7 +67,7 @@ class Endpoint:
 
     def _healthy(self) -> bool:
         try:
-            with urllib.request.urlopen(f"http://{self.address}/health", timeout=5) as answer:
+            with open_url(f"http://{self.address}/health", timeout=5) as answer:
                 return bool(answer.status == 200)
         except OSError:
             return False

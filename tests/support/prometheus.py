@@ -13,6 +13,7 @@ from urllib.request import urlopen
 
 from support.replica.ports import free_port
 from support.sandbox.host import packages
+from support.urls import open_url
 from support.wait import until_sync
 
 
@@ -36,7 +37,7 @@ class Prometheus:
 
     def is_ready(self) -> bool:
         try:
-            with urlopen(f"{self._url}/-/ready", timeout=10):
+            with open_url(f"{self._url}/-/ready", timeout=10):
                 return True
         except OSError:
             return False

@@ -6,7 +6,6 @@ import asyncio
 import json
 from contextlib import suppress
 from pathlib import Path
-from urllib.request import urlopen
 
 import psutil
 import pytest
@@ -18,6 +17,7 @@ from dwcp_cli.group import dwcp
 from dwcp_protocol.messages.epoch_chain import read_records
 from support.cli.local import MANIFEST, Local
 from support.replica.ports import free_port
+from support.urls import open_url
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -139,7 +139,7 @@ def test_the_gateway_follows_a_new_key_and_the_status_shows_when_it_is_down(
     def writes() -> bool:
         with (
             suppress(OSError),
-            urlopen(f"http://127.0.0.1:{port}/v3/kv/put", b'{"key": "Zw=="}', 5),
+            open_url(f"http://127.0.0.1:{port}/v3/kv/put", b'{"key": "Zw=="}', 5),
         ):
             return True
         return False

@@ -10,7 +10,6 @@ import shutil
 import signal
 import subprocess
 import time
-import urllib.request
 from itertools import takewhile
 from pathlib import Path
 from typing import Any
@@ -37,6 +36,7 @@ from dwcp_protocol.messages.records import SignedGenesis
 from support.cli.local import MANIFEST, QUICKSTART, Local, left_running
 from support.replica.ports import free_port
 from support.speed import record_speed
+from support.urls import open_url
 from support.wait import until_sync
 
 pytestmark = pytest.mark.timeout(300)
@@ -135,7 +135,7 @@ def test_up_needs_no_manifest_and_keeps_a_gateway_running(cluster: Local, tmp_pa
 
     def answers() -> bool:
         try:
-            with urllib.request.urlopen(f"http://127.0.0.1:{port}/health", timeout=5) as answer:
+            with open_url(f"http://127.0.0.1:{port}/health", timeout=5) as answer:
                 return json.load(answer)["health"] == "true"
         except OSError:
             return False

@@ -10,7 +10,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
-from urllib.request import urlopen
 
 import msgspec
 
@@ -18,6 +17,7 @@ from dwcp_operator.kube.objects.names import SERVE_PORT
 from dwcp_operator.kube.objects.pod import PodSettings
 from dwcp_protocol.messages.records import Origin
 from support.sandbox.shell import wait_until
+from support.urls import open_url
 
 SETTINGS = PodSettings("dwcp:1")
 PROGRAMS = Path(sys.executable).parent
@@ -80,11 +80,11 @@ def served_origin(port: int, trust: ssl.SSLContext, process: subprocess.Popen) -
     def missing() -> str:
         assert process.poll() is None
         try:
-            with urlopen(f"{url}/origin", context=trust):
+            with open_url(f"{url}/origin", context=trust):
                 return ""
         except OSError as error:
             return str(error)
 
     wait_until(missing, timeout_s=60)
-    with urlopen(f"{url}/origin", context=trust) as answer:
+    with open_url(f"{url}/origin", context=trust) as answer:
         return msgspec.msgpack.decode(answer.read(), type=Origin)

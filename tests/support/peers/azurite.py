@@ -9,12 +9,13 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from urllib.request import Request, urlopen
+from urllib.request import Request
 
 from support.peers.packages import node_with
 from support.peers.s3 import certify
 from support.replica.ports import free_port
 from support.sandbox.shell import wait_until
+from support.urls import open_url
 
 ACCOUNT = "tester"
 KEY = base64.b64encode(b"only-for-tests").decode()
@@ -40,7 +41,7 @@ def azurite(root: Path, token: str) -> Iterator[str]:
     def missing() -> str:
         assert server.poll() is None, (root / "azurite.log").read_text()[-3000:]
         try:
-            with urlopen(create, context=trust, timeout=60):
+            with open_url(create, context=trust, timeout=60):
                 return ""
         except OSError as error:
             return str(error)
