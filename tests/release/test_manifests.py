@@ -135,7 +135,5 @@ def test_the_operator_framework_accepts_the_bundle(
     peer: Callable[[str], Path], tmp_path: Path
 ) -> None:
     olm.write_bundle(tmp_path, "registry.example/dwcp")
-    icon, removed = run(peer("olm") / "olm", tmp_path).splitlines()
+    (icon,) = run(peer("olm") / "olm", tmp_path).splitlines()
     assert icon.endswith("csv.Spec.Icon not specified")
-    # RBAC rules name no version, so the validator assumes v1beta1 for events and budgets.
-    assert removed.startswith("Warning this bundle is using APIs which were deprecated")
