@@ -78,6 +78,7 @@ EDITS: dict[str, Object] = {
 }
 FAULTS = ("pod", "process", "volume", "node", "zone", "drain", "node swap", "ConfigMap", "status")
 SCALE_UP_ADVICE = "set spec.replicas to 3"
+CANNOT_GROW = "must support resize"
 RECOVERY_ADVICE = "dwcp recover|create it again"
 
 edits = st.sampled_from(list(EDITS))
@@ -226,6 +227,8 @@ class Cluster(RuleBasedStateMachine):
             world.annotate("dwcp.dev/restart", world.clock.stamp())
         elif SCALE_UP_ADVICE in world.messages:
             world.edit(replicas=3)
+        elif CANNOT_GROW in world.messages and world.raw["spec"]["storage"]["size"] == "2Gi":
+            world.edit(**storage(storageClassName="zonal"))  # others have grown, so the size stays
         else:
             return False
         return True
@@ -409,6 +412,21 @@ def test_an_increase_that_the_storage_cannot_provide_can_be_taken_back() -> None
         assert world.edit(**storage(size="9Gi"))
         world.converge()
         assert world.status["storageSize"] == "9Gi"
+
+
+@pytest.mark.slow
+def test_volumes_that_cannot_grow_like_the_others_are_named_and_can_be_replaced() -> None:
+    cluster = Cluster()
+    cluster.create("abcd", ["three zones"], 6, volumes="zonal")
+    try:
+        for name, then in (("local", 21), ("class", 6), ("local", 13), ("class", 6)):
+            cluster.edit(name, then)
+        cluster.edit("growth", 20)
+        cluster.correct(0)
+        assert cluster.world.settle() == ["not ready"]
+        assert CANNOT_GROW in cluster.world.messages
+    finally:
+        cluster.teardown()
 
 
 @pytest.mark.slow
