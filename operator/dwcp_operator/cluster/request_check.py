@@ -43,7 +43,7 @@ This is just under the time between two rounds of the reconciler.
 """
 FEW_SITES_MAX: Final = 6
 FEW_SITES_PAUSE_S: Final = 30.0
-PAUSE_PER_SITE_S: Final = 10.0
+PAUSE_PER_SITE_S: Final = 20.0
 TIMEOUT_MS_MIN: Final = 5_000
 REQUEST_TIMEOUTS: Final = 3
 """A check's timeout, as a multiple of `spec.requestTimeout`. It allows for a leader change."""

@@ -71,7 +71,7 @@ async def test_a_check_without_an_answer_fails(cluster: Loopback) -> None:
 
 
 def test_sites_pause_as_documented() -> None:
-    assert [site_pause_s(count) for count in (4, 6, 7)] == [30, 30, 70]
+    assert [site_pause_s(count) for count in (4, 6, 7)] == [30, 30, 140]
 
 
 @pytest.mark.thorough
