@@ -117,7 +117,7 @@ rehearsal: setup-dev ## an hour of production on real Kubernetes, as root; or on
 bench: setup-dev ## compare with etcd, about 25 minutes; writes docs/reference/performance.md
 	@PYTHONPATH=tests:benchmarks $(BIN)/python -m compare etcd values neighbours --write
 
-bench-regions: setup-dev ## compare with etcd across regions, about five minutes; needs root; writes benchmarks/reports/regions.md
+bench-regions: setup-dev ## compare with etcd across regions, about seven minutes; needs root; writes benchmarks/reports/regions.md
 	@PYTHONPATH=tests:benchmarks $(BIN)/python -m compare regions --write
 
 bench-edits: setup-dev ## compare edits with puts and pycrdt, about five minutes; needs root; writes benchmarks/reports/document-performance.md

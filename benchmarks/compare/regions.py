@@ -26,6 +26,7 @@ from compare.geography import ETCD_REGIONS, REGIONS
 from compare.loads import VALUE_BYTES
 from compare.regions_page import DWCP, ETCD, OPERATIONS
 from compare.systems import READY_S, Cluster, check_no_advice, etcd_command
+from dwcp_operator.cluster.request_check import site_pause_s
 from support.cli.continents import sites_on
 from support.cli.internet import internet
 from support.cli.sites import agree, policy_of
@@ -39,7 +40,8 @@ CALLERS: Final = 64
 LATENCY_S: Final = 5
 THROUGHPUT_S: Final = 20
 SETTLE_S: Final = 10
-IDLE_S: Final = 60
+IDLE_S: Final = int(site_pause_s(len(REGIONS))) + 2
+"""In this time, each site sends one test request."""
 DAY_S: Final = 24 * 3600
 CLIENT_PORT: Final = 2379
 PEER_PORT: Final = 2380
