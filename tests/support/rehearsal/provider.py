@@ -45,8 +45,8 @@ NEW_NODES: Final = ("node-5", "node-6", "node-7")
 POD_USER: Final = "65532"
 IMAGE: Final = "localhost/dwcp:current"
 PREVIOUS_IMAGE: Final = "localhost/dwcp:previous"
-PREVIOUS_PYTHON: Final = "3.14"
-"""Some locked libraries of the previous release have no wheels for a newer Python."""
+PREVIOUS_PYTHON: Final = "3.13"
+"""The Python in the previous release's image, so that the upgrade mixes those that users mix."""
 SHOP_LOCK: Final = product.ROOT / "tests/support/peers/environments/shop.txt"
 SHOP_LIBRARIES: Final = (
     "blinker",
