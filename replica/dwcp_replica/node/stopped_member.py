@@ -87,11 +87,16 @@ def pieces_on(volume: Path) -> Iterator[Piece]:
         return
     for signer in signers_on(volume):
         yield Piece("key", signer.public_key)
-    segments = sorted(matching(volume / "wal", "*.seg"))
-    if not segments:
-        yield damage("the log is missing")
-    elif not has_whole_log(volume / "wal", _content):
-        yield damage("the log may have lost its end")
+    segments = []
+    try:
+        segments = sorted(matching(volume / "wal", "*.seg"))
+    except OSError as error:
+        yield _unreadable("the log", error)
+    else:
+        if not segments:
+            yield damage("the log is missing")
+        elif not has_whole_log(volume / "wal", _content):
+            yield damage("the log may have lost its end")
     readers: dict[Path, Callable[[Path], Iterator[Piece]]] = {
         volume / GENESIS_FILE: _genesis,
         **dict.fromkeys(segments, _segment),
@@ -115,9 +120,14 @@ def _read(path: Path, read: Callable[[Path], Iterator[Piece]]) -> Iterator[Piece
     except ForeignDirectory as error:
         yield damage(str(error))
     except OSError as error:
-        if error.errno in _OUR_ERRORS or isinstance(error, NoRoomError):
-            raise
-        yield damage(f"{path.name} cannot be read: {error.strerror}")
+        yield _unreadable(path.name, error)
+
+
+def _unreadable(what: str, error: OSError) -> Piece:
+    """The damage that an error shows. Raises the error if the volume is not to blame."""
+    if error.errno in _OUR_ERRORS or isinstance(error, NoRoomError):
+        raise error
+    return damage(f"{what} cannot be read: {error.strerror}")
 
 
 def _regular(path: Path, size_bytes_max: int = _FILE_BYTES_MAX) -> Path:

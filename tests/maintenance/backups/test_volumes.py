@@ -165,6 +165,19 @@ def test_a_log_may_be_linked_to_another_disk(stopped: Stopped, tmp_path: Path) -
 
 
 @pytest.mark.thorough
+def test_a_log_on_a_failed_disk_does_not_hide_the_other_volumes(
+    stopped: Stopped, tmp_path: Path
+) -> None:
+    folder = Path(shutil.copytree(stopped.folder, tmp_path / "members"))
+    first = volumes_in(folder)[0]
+    shutil.rmtree(first / "wal")
+    (first / "wal").symlink_to("x" * 300)  # listing it fails, also for root
+    verified = take(folder, stopped.genesis, tmp_path / "backup")
+    assert verified.revision == PUTS + 1
+    assert f"{first.name} cannot be used: the log cannot be read" in str(verified.losses)
+
+
+@pytest.mark.thorough
 def test_one_volume_gives_the_same_first_state_each_time_it_is_read(
     stopped: Stopped, tmp_path: Path
 ) -> None:
