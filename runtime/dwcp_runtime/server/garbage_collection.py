@@ -12,7 +12,7 @@ from typing import Final
 from dwcp_runtime import system
 
 OBJECTS: Final = 50_000
-"""A collection starts when the number of objects has grown by this much. The default is 700."""
+"""A collection starts when the number of objects has grown by this much. The default is 2,000."""
 COLLECT_EVERY_S: Final = 60
 SMALL_HEAP_BLOCKS: Final = 1_000_000
 """A full collection of a larger heap would pause the process for too long."""
