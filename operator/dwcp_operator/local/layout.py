@@ -13,6 +13,7 @@ prepare.py creates the directory, and apply.py changes its manifest.
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from pathlib import Path
 from typing import IO, NamedTuple
 
@@ -207,8 +208,12 @@ def check_format(path: Path) -> None:
     cluster = read_cluster(path)
     if cluster.format != STATE_FORMAT:
         raise NotADataDirectoryError(f"{path}: {OTHER_FORMAT}")
+    marked = []
+    for member in cluster.members:
+        # One failed disk must not stop the cluster. Each member checks its own volume again.
+        with suppress(OSError):
+            marked.append(marked_version(layout.volume(member.name)))
     # The highest counts, because one member may have been down when the version rose.
-    marked = (marked_version(layout.volume(member.name)) for member in cluster.members)
     version = max(filter(None, marked), default=None)
     if version is not None and (problem := old_version_problem(version)):
         raise NotADataDirectoryError(f"{path}: {problem}")

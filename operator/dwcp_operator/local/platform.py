@@ -313,12 +313,17 @@ class LocalPlatform:
         self._store(members=(*others, ports))
 
     def _has_volume(self, name: str) -> bool:
+        if self._ports(name) is None:
+            return False
         volume = self._layout.volume(name)
         # A member whose directory was emptied has forgotten its votes, and could vote twice if it
         # started again. So if the member may have voted, an empty directory counts as no volume.
         may_have_voted = self._genesis() is not None and name not in self._joining
         required = volume / WRITTEN_LAST if may_have_voted else volume
-        return exists(required) and self._ports(name) is not None
+        try:
+            return exists(required)
+        except OSError:
+            return True  # its disk may come back, and the member reports the error when it starts
 
     def contact(self, name: str) -> MemberContact:
         """Return the member's addresses. They are empty until its volume is created."""
@@ -435,7 +440,12 @@ class LocalPlatform:
         """
         volume = self._layout.volume(name)
         # A thief with the keys of enough former members could sign a false epoch record.
-        (volume / IDENTITY_FILE).unlink(missing_ok=True)
+        try:
+            (volume / IDENTITY_FILE).unlink(missing_ok=True)
+        except OSError as error:
+            raise ActionError(
+                f"it cannot be erased ({error}). If that disk has failed, unmount and destroy it"
+            ) from None
         if is_dir(volume):
             (volume / FORMER_FILE).touch()
         self._store(stopped=_without(self._file.stopped, name))

@@ -1,4 +1,4 @@
-"""If all disks are full or fail, the status says so, and doesn't advise a recovery."""
+"""If disks are full or fail, the status says so, and doesn't advise a recovery."""
 
 from __future__ import annotations
 
@@ -74,6 +74,26 @@ def test_io_errors_on_all_logs_are_named(cluster: Local, tmp_path: Path) -> None
     for number, segment in enumerate(segments):
         (tmp_path / str(number)).replace(segment)
     wait_until_repaired(cluster)
+
+
+@pytest.mark.faults
+def test_one_failed_disk_does_not_stop_the_supervisor(cluster: Local, tmp_path: Path) -> None:
+    """On a failed XFS disk, even looking up a file fails. So it does behind a name this long."""
+    broken, crashing, *_ = cluster.names()
+    volume = cluster.root / "members" / broken
+    volume.rename(tmp_path / "disk")
+    volume.symlink_to("x" * 300)
+    pid = cluster.pids()[crashing]
+    psutil.Process(pid).kill()
+    cluster.wait("a restart", lambda: cluster.pids()[crashing] not in (pid, None))
+
+    cluster.ok("down")
+    cluster.ok("up", "--detach")
+    cluster.ok("admin replace", broken)
+    assert "kept" in cluster.here("get", "before")
+    cluster.wait("advice", lambda: "unmount" in cluster.condition("Degraded")["message"])
+    volume.unlink()
+    cluster.wait("ready", lambda: cluster.condition("Ready")["status"] == "True")
 
 
 @pytest.mark.faults
