@@ -101,6 +101,8 @@ def test_an_operator_killed_during_creation_creates_exactly_one_genesis(
 @pytest.fixture
 def two_operators(sandbox: Sandbox, image: str) -> Iterator[None]:
     product.install(sandbox, image, replicas=2)
+    # The Lease can still name a Pod that an earlier test has deleted.
+    sandbox.wait_until(lambda: "" if has_lasting_leader(sandbox) else "a leader", 60)
     yield
     product.install(sandbox, image)
 
@@ -108,11 +110,8 @@ def two_operators(sandbox: Sandbox, image: str) -> Iterator[None]:
 def test_of_two_operators_one_acts_and_the_other_takes_over(
     sandbox: Sandbox, cluster: Cluster, two_operators: None
 ) -> None:
-    pods = sandbox.get("pods", WHERE, f"--selector=app.kubernetes.io/instance={RELEASE}")["items"]
-    running = [pod for pod in pods if "deletionTimestamp" not in pod["metadata"]]
-    assert len(running) == 2
-    sandbox.wait_until(lambda: "" if holder(sandbox) else "a leader", 30)
-    names = [pod["metadata"]["name"] for pod in running]
+    names = lasting_pods(sandbox)
+    assert len(names) == 2
     leading = [name for name in names if leads(sandbox, name)]
     first = holder(sandbox).split("_")[0]
     assert leading == [first]
@@ -125,7 +124,6 @@ def test_a_frozen_operator_that_lost_its_lease_exits_without_acting(
     sandbox: Sandbox, cluster: Cluster, two_operators: None
 ) -> None:
     """Its lease expires while it is frozen and another takes over. It must not act on resuming."""
-    sandbox.wait_until(lambda: "" if holder(sandbox) else "a leader", 30)
     first = holder(sandbox)
     frozen = next(
         process
@@ -144,6 +142,15 @@ def test_a_frozen_operator_that_lost_its_lease_exits_without_acting(
     cluster.wait_all_ready(120)
     assert holder(sandbox) != first
     assert cluster.containers() == before
+
+
+def lasting_pods(sandbox: Sandbox) -> list[str]:
+    pods = sandbox.get("pods", WHERE, f"--selector=app.kubernetes.io/instance={RELEASE}")["items"]
+    return [pod["metadata"]["name"] for pod in pods if "deletionTimestamp" not in pod["metadata"]]
+
+
+def has_lasting_leader(sandbox: Sandbox) -> bool:
+    return holder(sandbox).split("_")[0] in lasting_pods(sandbox)
 
 
 def leads(sandbox: Sandbox, pod: str) -> bool:
