@@ -109,6 +109,7 @@ class Client(Calls):
                 `EpochRecord` is trusted as it is.
             key: The private key of one of the cluster's clients.
             deadline_ms: How long each call waits for its answer by default, in milliseconds.
+                `Doc.synced` and `Doc.safe` have their own default.
             limits: The sizes of the client's queues, and its retry times. None uses the defaults.
             authority: A TLS context that verifies the members' certificates. With None, each member
                 must present the certificate that is listed in the epoch record.
@@ -173,6 +174,7 @@ class Client(Calls):
                 for the members' certificates) and `epochs.msgpack` (the later epoch records). The
                 client saves new members in an exported directory, if it may write there.
             deadline_ms: How long each call waits for its answer by default, in milliseconds.
+                `Doc.synced` and `Doc.safe` have their own default.
             limits: The sizes of the client's queues, and its retry times. None uses the defaults.
             documents_dir: A folder that stores documents, for offline work. It is created if
                 necessary. Only one client at a time can use it. None keeps documents in memory.
