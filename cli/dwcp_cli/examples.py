@@ -37,7 +37,10 @@ EXAMPLES: Final[dict[str, list[str]]] = {
     "compact": ["1042"],
     "watch": ["config/ --prefix", "greeting --rev 2 --count 1"],
     "device": ["list"],
-    "device enroll": ["pump-7 --to devices", "pump-{1..1000} --to devices --data enroller"],
+    "device enroll": [
+        "pump-7 --to devices --data enroller",
+        "pump-{1..1000} --to devices --data enroller",
+    ],
     "device list": ["", "pump- -o json"],
     "device revoke": ["pump-7"],
     "doc": ["edit notes --append body=Hello", "get notes"],
