@@ -359,7 +359,7 @@ class _Start:
         if status is None:
             return line
         for condition in status.conditions:
-            if condition.reason == CauseReason.MACHINE:
+            if condition.reason in (CauseReason.MACHINE, Reason.VOLUME_LOST):
                 return f"{line}: {condition.message}"
         if status.policy is not None and status.policy.pending:
             return f"{line}: {status.policy.pending}"

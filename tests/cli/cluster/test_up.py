@@ -299,6 +299,23 @@ def test_a_start_in_the_foreground_ignores_the_status_of_the_last_run(cluster: L
 
 
 @pytest.mark.slow
+def test_a_start_that_waits_for_lost_volumes_says_so(cluster: Local) -> None:
+    cluster.start()
+    cluster.here("down")
+    for number in (1, 2):
+        shutil.rmtree(cluster.root / "members" / f"quickstart-{number}")
+    command = [*cluster.command, "up", "--detach", "--data", str(cluster.root)]
+    with subprocess.Popen(
+        command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+    ) as running:
+        assert running.stdout is not None
+        expected = "waiting for a quorum: the volume of quickstart-1 is gone"
+        has_said_so = any(expected in line for line in running.stdout)
+        running.kill()
+    assert has_said_so
+
+
+@pytest.mark.slow
 def test_a_new_cluster_that_does_not_start_in_time_leaves_nothing_running(cluster: Local) -> None:
     failed = cluster.dwcp("up", "-f", str(MANIFEST), "--detach", "--timeout", "1ms")
     assert failed.returncode == 1
