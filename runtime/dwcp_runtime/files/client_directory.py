@@ -123,6 +123,8 @@ def no_cluster(directory: Path) -> str:
         advice = "a restore is checking its backup. Wait for it, or repeat it if it was interrupted"
     elif "cluster.json" in names:
         advice = f"it has never started. Start it with `dwcp up {data_flag(directory)}`"
+    elif GENESIS_FILE in names and directory.absolute().parent.name == "former":
+        advice = "a recovery has replaced this cluster. Name the directory that contains `former`"
     elif GENESIS_FILE in names:
         advice = "these are a client's files. This command needs the cluster's own directory"
     elif names or is_file(directory):

@@ -130,7 +130,7 @@ def test_the_next_boot_starts_the_recovered_cluster(stopped: Local, tmp_path: Pa
     assert "dwcpbackup" not in stopped.ok("up", "--detach")
     assert balance(stopped) == "4"
 
-    former.refused("up", code=3)
+    assert "a recovery has replaced this cluster" in former.refused("up", code=3)
     former.refused("up", "-f", str(former.root / "manifest.yaml"))
     former.here("backup create", f"--volumes={former.root / 'members'}", f"--to={tmp_path}")
 
