@@ -229,8 +229,8 @@ class LocalPlatform:
         if known is not None and known.is_current and seen.inconsistency is None:
             finished = {*never_joined(seen.observed), *known.used.difference(known.members)}
             for name in seen.observed.retained:
-                if name in finished or self.genesis_on_volume(name) is None:
-                    yield f"key of {name}", self._retire(name)
+                # Only the task reads the volume, so that a failed disk cannot end the whole round.
+                yield f"key of {name}", self._retire(name, may_join=name not in finished)
 
     def concerns(self, seen: Situation) -> Iterator[Concern]:
         """Yield a warning if the gateway is down."""
@@ -433,15 +433,19 @@ class LocalPlatform:
         del is_allowed
         return False
 
-    async def _retire(self, name: str) -> None:
+    async def _retire(self, name: str, *, may_join: bool) -> None:
         """Erase a replica's key, and mark the replica as former.
 
-        Also delete the directories of the oldest former replicas.
+        Also delete the directories of the oldest former replicas. With `may_join`, a pending order
+        may still make the replica a member, so do nothing if it has the genesis.
         """
         volume = self._layout.volume(name)
-        # A thief with the keys of enough former members could sign a false epoch record.
         try:
-            (volume / IDENTITY_FILE).unlink(missing_ok=True)
+            if is_dir(volume):
+                if may_join and self.genesis_on_volume(name) is not None:
+                    return
+                # A thief with the keys of enough former members could sign a false epoch record.
+                (volume / IDENTITY_FILE).unlink(missing_ok=True)
         except OSError as error:
             raise ActionError(
                 f"it cannot be erased ({error}). If that disk has failed, unmount and destroy it"

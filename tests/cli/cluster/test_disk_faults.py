@@ -97,6 +97,28 @@ def test_one_failed_disk_does_not_stop_the_supervisor(cluster: Local, tmp_path: 
 
 
 @pytest.mark.faults
+def test_the_failed_disk_of_an_abandoned_learner_does_not_stop_the_supervisor(
+    cluster: Local,
+) -> None:
+    crashing, *_ = cluster.names()
+    volume = cluster.root / "members" / "quickstart-4"
+    volume.mkdir()
+    unreadable = volume / "genesis.msgpack"
+    unreadable.symlink_to("x" * 300)
+    cluster.dwcp("scale", "--replicas", "5", "--timeout", "3s")
+    cluster.wait("the learner's start", lambda: "quickstart-4 started" in cluster.log())
+    cluster.dwcp("scale", "--replicas", "4", "--timeout", "3s")
+    cluster.wait("advice", lambda: "unmount" in cluster.condition("Degraded")["message"])
+
+    pid = cluster.pids()[crashing]
+    psutil.Process(pid).kill()
+    cluster.wait("a restart", lambda: cluster.pids()[crashing] not in (pid, None))
+    unreadable.unlink()
+    cluster.wait("ready", lambda: cluster.condition("Ready")["status"] == "True")
+    assert "kept" in cluster.here("get", "before")
+
+
+@pytest.mark.faults
 def test_members_that_start_on_a_full_disk_wait_for_room(cluster: Local) -> None:
     names = cluster.names()[:2]
     pids = cluster.pids()
