@@ -122,12 +122,12 @@ class DataDirectory:
         Raises MissingDirectory, DirectoryLocked, ForeignDirectory or LostIdentity if the directory
         is unusable. Raises DiskFailure if the disk cannot be read or written.
         """
-        if not is_dir(path):
-            raise MissingDirectory(
-                f"there is no directory {path}: mount the member's volume there, or make an "
-                "empty directory for a new member"
-            )
         with disk_errors(f"use the data directory {path}"):
+            if not is_dir(path):
+                raise MissingDirectory(
+                    f"there is no directory {path}: mount the member's volume there, or make an "
+                    "empty directory for a new member"
+                )
             _check_ours(path)
             check_version(path)  # before the lock, which writes to the directory
             lock_fd = _lock(path)

@@ -120,6 +120,11 @@ def test_a_missing_directory_is_refused_and_not_created(tmp_path: Path) -> None:
     assert not (tmp_path / "absent").exists()
 
 
+def test_a_directory_that_cannot_be_looked_up_is_a_disk_failure(tmp_path: Path) -> None:
+    with pytest.raises(DiskFailure, match="cannot use the data directory"):
+        open_directory(tmp_path / ("x" * 300))
+
+
 def test_a_directory_with_other_files_is_refused_and_left_unchanged(tmp_path: Path) -> None:
     (tmp_path / "photos").mkdir()
     with pytest.raises(ForeignDirectory, match="photos"):
