@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import re
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -62,7 +63,11 @@ def ignore_archive(directory: Path) -> None:
 
 def _is_in_repository(directory: Path) -> bool:
     directory = directory.resolve()
-    return any(exists(folder / ".git") for folder in (directory, *directory.parents))
+    for folder in (directory, *directory.parents):
+        with suppress(PermissionError):  # after `sudo -u`, for example, a parent may be private
+            if exists(folder / ".git"):
+                return True
+    return False
 
 
 def _has_line(directory: Path, line: str) -> bool:

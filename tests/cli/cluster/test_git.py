@@ -12,6 +12,7 @@ from click.testing import CliRunner
 
 from dwcp_cli.group import dwcp
 from dwcp_replica.durable.datadir import DataDirectory
+from dwcp_runtime.files.gitignore import ignore_backups
 from support.cli.local import QUICKSTART, Local, local_cluster
 from support.cli.sites import local_sites
 
@@ -94,3 +95,19 @@ def test_an_unencrypted_archive_is_ignored(shared: Local, tmp_path: Path) -> Non
     shared.here("put", "archived", "")
     shared.here("archive create", "--to", str(tmp_path / "history"))
     assert staged(tmp_path) == {"history/.gitignore"}
+
+
+def test_a_private_parent_folder_does_not_stop_a_backup(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    home = tmp_path / "home"
+    work = home / "work"
+    work.mkdir(parents=True)
+    monkeypatch.chdir(work)
+    home.chmod(0o000)
+    try:
+        if os.access(work, os.X_OK):
+            pytest.skip("root may enter every folder")
+        ignore_backups(Path())
+    finally:
+        home.chmod(0o700)
