@@ -82,8 +82,8 @@ def test_a_late_node_costs_only_the_member_with_a_local_volume(pool: Pool, make:
     wait_on(local, [first, third])
 
     pool.remove(retired)
+    time.sleep(max(0, due_s - time.monotonic()))  # the delay is the fault
     successor = pool.add_successor(retired)
-    assert time.monotonic() > due_s
     wait_on(zonal, [first, successor, third])
     assert claims(zonal) == before
 
