@@ -18,7 +18,7 @@ ROOT = Path(__file__).resolve().parents[2]
 @pytest.mark.parametrize(
     "name",
     [
-        "local.md",
+        pytest.param("local.md", marks=pytest.mark.thorough),
         pytest.param("sites.md", marks=pytest.mark.slow),
         pytest.param("tour.md", marks=pytest.mark.slow),
     ],
