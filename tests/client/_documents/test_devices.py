@@ -16,6 +16,7 @@ from dwcp_protocol.messages.constants import DEVICE_KEYS_MAX
 from dwcp_protocol.messages.rights import ClientRights
 from dwcp_runtime.identity import Ed25519Signer
 from support.client.fleet import RIGHTS, count, fleet
+from support.client.inside import synchronizer_of
 from support.wait import until
 
 pytestmark = pytest.mark.timeout(60)
@@ -141,6 +142,23 @@ async def test_a_device_outlasts_rotations_of_its_clients_key(tmp_path: Path) ->
             new_key = Ed25519Signer.generate().public_key
             await devices.here.tasks.set_client(devices.client_name, key=new_key)
         await devices.report("pump")
+        assert await devices.read("pump") == {"reports": 2}
+
+
+@pytest.mark.thorough
+async def test_a_device_that_has_missed_an_epoch_waits_for_no_timeout(tmp_path: Path) -> None:
+    """The members' answers arrive before the record that confirms them."""
+    async with fleet(tmp_path, "pump") as devices:
+        await devices.report("pump")
+        await devices.here.tasks.set_client(
+            devices.client_name,
+            rights=ClientRights(read=(*RIGHTS.read, "documents/news"), write=RIGHTS.write),
+        )
+        async with devices.device("pump") as pump:
+            reported = pump.doc("reported/pump")
+            synchronizer_of(reported).follow_ms = 600_000
+            count(reported)
+            await reported.safe()
         assert await devices.read("pump") == {"reports": 2}
 
 

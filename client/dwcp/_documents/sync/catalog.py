@@ -32,6 +32,7 @@ from dwcp_protocol.messages.documents.strategies import (
     StrategiesResponse,
     StrategyRule,
 )
+from dwcp_protocol.messages.quorum import agreed_values
 
 _decode_info: Callable[[bytes], DocumentInfo] = decoder_of(DocumentInfo)
 _decode_settings: Callable[[bytes], DocumentSettings] = decoder_of(DocumentSettings)
@@ -143,9 +144,20 @@ class DeviceCatalog:
         if not self._hooks.verifier.verify(checker.peers[member].identity, signed, answer.sig):
             return
         question.contents[member] = answer.content
-        contents = list(checker.counted(question.contents).values())
-        if contents.count(answer.content) > checker.faulty_max and self.is_confirmed:
-            question.agreed.set_result(answer.content)
+        self._decide(question)
+
+    def recount(self) -> None:
+        """Count the answers again, because a new record may have confirmed the members."""
+        for question in self._questions.values():
+            self._decide(question)
+
+    def _decide(self, question: _Question) -> None:
+        if question.agreed.done() or not self.is_confirmed:
+            return
+        checker = self._hooks.checker
+        contents = checker.counted(question.contents).values()
+        if agreed := agreed_values(contents, checker.faulty_max):
+            question.agreed.set_result(agreed[0])
 
     async def _ask(self, document: str, known: Known, timeout_ms: int) -> bytes:
         query = DeviceQuery(secrets.token_bytes(QUERY_NONCE_BYTES), document)

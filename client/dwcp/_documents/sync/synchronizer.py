@@ -271,6 +271,8 @@ class Synchronizer:
                 self.sender.claim_all(name)
                 self.sender.resume(name)
         self.members.update()
+        if isinstance(self._catalog, DeviceCatalog):
+            self._catalog.recount()
 
     def _subscribe(self, member: int) -> None:
         """Tell a member that has just connected whether it is our source."""
