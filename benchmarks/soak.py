@@ -36,6 +36,7 @@ import pytest
 from year import growth
 from year.chores import Chores
 from year.cluster import Cluster, Findings
+from year.priorities import share_of_many_programs
 from year.programs import DEVICES, Fleet, Shop, Website, reports_of
 
 import dwcp
@@ -212,7 +213,7 @@ def main() -> int:
             plant(*FAULTS[options.plant], folder, environment)
         cluster.start()
         alerts = start_prometheus(cluster, stack)
-        with asyncio.Runner(loop_factory=EventLoop) as runner:
+        with share_of_many_programs(), asyncio.Runner(loop_factory=EventLoop) as runner:
             year = runner.run(live(cluster, alerts, options.days, options.seed))
     minutes = (time.monotonic() - began_s) / 60
     headline = (

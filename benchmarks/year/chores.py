@@ -3,11 +3,9 @@
 import asyncio
 import base64
 import json
-import os
 import shutil
 import time
 from collections import Counter, defaultdict
-from contextlib import suppress
 from math import inf
 from pathlib import Path
 from random import Random
@@ -15,16 +13,16 @@ from typing import Final, NamedTuple
 
 import dwcp
 from dwcp_operator.local.processes import is_alive
-from support.cli.local import Local, left_running
+from support.cli.local import Local
 from support.rescue.bit_flips import BitFlips
 from year.cluster import Cluster
+from year.priorities import keep_priority_low
 from year.programs import Fleet, reports_of
 
 KEEP: Final = 7
 IMPORTED_KEYS: Final = 1000
 """The audit trail has a 128th of its usual room, so this stands for 128,000 keys."""
 EXPORTED_CLIENTS: Final = ("shop", "devices")
-NICENESS: Final = "10"
 
 
 class Backup(NamedTuple):
@@ -39,25 +37,6 @@ async def keys_of(client: dwcp.Client, revision: int = 0) -> dict[bytes, tuple[b
     """Each key's value and last revision. Keys with a lease are left out, because they expire."""
     scan = client.scan(prefix="", revision=revision)
     return {found.key: (found.value, found.mod_revision) async for found in scan if not found.lease}
-
-
-def lower_priority(root: Path) -> None:
-    """Lower the priority of the processes that the cluster in `root` has started.
-
-    `nice` is not enough. Linux first divides the processors among sessions ("autogroups"), and
-    each member has a session of its own.
-    """
-    for pid in left_running(root):
-        with suppress(OSError):  # the process has ended, or the kernel has no autogroups
-            group = Path(f"/proc/{pid}/autogroup")
-            if os.getsid(pid) == pid and group.read_text().split()[-1] != NICENESS:
-                group.write_text(NICENESS)
-
-
-async def keep_priority_low(root: Path) -> None:
-    while True:
-        await asyncio.to_thread(lower_priority, root)
-        await asyncio.sleep(0.1)
 
 
 class Chores:

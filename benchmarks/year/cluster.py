@@ -122,12 +122,15 @@ class Cluster:
     async def dwcp(self, command: str, *arguments: str | Path, data: Path | None = None) -> str:
         """Run a command, and return its output. A failure or a warning is a problem."""
         words = [*self.local.command, *command.split(), *arguments]
-        if command == "backup restore":  # the second cluster would normally have its own machine
-            words.insert(0, "nice")
         words.append(f"--data={data or self.local.root}")
         # uvloop's own subprocesses run gRPC's handlers for a fork, which sometimes crash.
         result = await asyncio.to_thread(
-            subprocess.run, words, capture_output=True, text=True, timeout=PATIENCE_S
+            subprocess.run,
+            words,
+            capture_output=True,
+            text=True,
+            timeout=PATIENCE_S,
+            start_new_session=True,  # so that it does not take the programs' share of the cores
         )
         assert result.returncode == 0, f"dwcp {command} failed: {result}"
         # A restore always says which settings it cannot bring back.
