@@ -36,7 +36,7 @@ def test_templates_render_as_reviewed(sandbox: Sandbox, path: Path, rewrite: boo
         *(f"--set={value}" for value in values),
     ]
     rendered = f"{first}\n{sandbox.helm(*words)}"
-    rendered = rendered.replace(f'{version("dwcp")}"', 'VERSION"')
+    rendered = rendered.replace(version("dwcp"), "VERSION")
     if rewrite:
         path.write_text(rendered)
     assert rendered == path.read_text(), "repeat with --rewrite, then read the diff"

@@ -456,13 +456,13 @@ metadata:
   name: trial
   namespace: somewhere
   labels:
-    app.kubernetes.io/name: dwcp-operator
-    app.kubernetes.io/instance: trial
     app.kubernetes.io/component: operator
-    app.kubernetes.io/part-of: dwcp
-    app.kubernetes.io/version: "VERSION"
+    app.kubernetes.io/instance: trial
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: "dwcp-operator-VERSION"
+    app.kubernetes.io/name: dwcp-operator
+    app.kubernetes.io/part-of: dwcp
+    app.kubernetes.io/version: VERSION
+    helm.sh/chart: dwcp-operator-VERSION
 spec:
   selector:
     matchLabels:
@@ -479,13 +479,13 @@ metadata:
   name: trial-console
   namespace: somewhere
   labels:
-    app.kubernetes.io/name: dwcp-operator
-    app.kubernetes.io/instance: trial
     app.kubernetes.io/component: operator
-    app.kubernetes.io/part-of: dwcp
-    app.kubernetes.io/version: "VERSION"
+    app.kubernetes.io/instance: trial
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: "dwcp-operator-VERSION"
+    app.kubernetes.io/name: dwcp-operator
+    app.kubernetes.io/part-of: dwcp
+    app.kubernetes.io/version: VERSION
+    helm.sh/chart: dwcp-operator-VERSION
 spec:
   selector:
     matchLabels:
@@ -505,13 +505,13 @@ metadata:
   name: trial-console
   namespace: somewhere
   labels:
-    app.kubernetes.io/name: dwcp-operator
-    app.kubernetes.io/instance: trial
     app.kubernetes.io/component: operator
-    app.kubernetes.io/part-of: dwcp
-    app.kubernetes.io/version: "VERSION"
+    app.kubernetes.io/instance: trial
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: "dwcp-operator-VERSION"
+    app.kubernetes.io/name: dwcp-operator
+    app.kubernetes.io/part-of: dwcp
+    app.kubernetes.io/version: VERSION
+    helm.sh/chart: dwcp-operator-VERSION
 spec:
   groups:
     - name: dwcp.somewhere.trial-console
