@@ -241,7 +241,7 @@ def test_the_console_allows_what_kubernetes_allows(
 
     secret = f"--resource-name={cluster.name}-client"
     web_console.grant(cluster, "data", "--verb=get", "--resource=secrets", secret)
-    web_console.grant(cluster, "back-up", "--verb=create", "--resource=dwcpbackups")
+    web_console.grant(cluster, "back-up", "--verb=create,list", "--resource=dwcpbackups")
     web_console.grant(cluster, "change", "--verb=patch", "--resource=dwcpclusters")
     size = {"requests": {"storage": "1Gi"}}
     sandbox.apply(

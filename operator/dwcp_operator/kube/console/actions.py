@@ -179,8 +179,9 @@ class KubeActions:
             await self._patch(fresh, patch, retries - 1)
 
     async def _backup_offer(self) -> ActionOffer:
-        if not await self._api.may("create", BACKUP, self._namespace):
-            return ActionOffer("backup", refusal="You need the right to create DWCPBackups.")
+        for verb in ("create", "list"):  # the list shows which key encrypts the backups
+            if not await self._api.may(verb, BACKUP, self._namespace):
+                return ActionOffer("backup", refusal=f"You need the right to {verb} DWCPBackups.")
         claims = (claim["metadata"] for claim in await self._api.list(CLAIM, self._namespace))
         names = tuple(
             claim_metadata["name"]
