@@ -224,6 +224,7 @@ def _with_pod(member: MemberObserved, pod: Object, age_ms: _Age) -> MemberObserv
         deleted = metadata.get("deletionTimestamp")
         why = condition_of(pod, "DisruptionTarget")
         evicted = deleted is not None and why.get("reason") == "EvictionByEvictionAPI"
+        member = replace(member, is_stopping=deleted is not None and not has_ended(pod))
         return replace(member, unready_for_ms=age_ms("pod", deleted), evicted=evicted)
     # If someone removed the annotation, report "unknown", so that the Pod still gets updated.
     revision = metadata.get("annotations", {}).get(SPEC_HASH) or "unknown"

@@ -351,6 +351,7 @@ class MemberObserved:
     - `cause`: why the member does not run, if the platform knows.
     - `cannot_be_created`: the platform has refused the last attempt to create the process.
     - `is_starting`: the platform is still preparing the process, or has only just started it.
+    - `is_stopping`: the member does not count as running, but its process may not have ended yet.
     - `evicted`: the member is being stopped on purpose, for example by a node drain.
     - `is_remote`: another site runs the member, so only its report is known.
     - `progress`: the work that the member says it must finish before it is ready.
@@ -386,6 +387,7 @@ class MemberObserved:
     cause: Cause | None = None
     cannot_be_created: bool = False
     is_starting: bool = False
+    is_stopping: bool = False
     evicted: bool = False
     is_remote: bool = False
     progress: Progress | None = None

@@ -43,6 +43,8 @@ def judge_progressing(seen: Situation) -> Verdict:
         acts = [step for step in acts if not isinstance(step, steps.StopMember)]
     if acts:
         return Verdict("True", _ACTION_REASONS[type(acts[0])], doing(acts, waits))
+    if seen.hibernates and seen.stopping:
+        return Verdict("True", Reason.HIBERNATING, doing(map(steps.StopMember, seen.stopping), ()))
     if seen.hibernates:
         return Verdict("False", Reason.HIBERNATED, HIBERNATED_MESSAGE)
     if seen.inconsistency is not None:

@@ -87,6 +87,12 @@ class Situation:
         return [name for name in others if not self.observed.member(name).ready]
 
     @property
+    def stopping(self) -> list[str]:
+        """The members that are still shutting down. A Pod on a dead node would never finish."""
+        members = self.observed.members
+        return [m.name for m in members if m.is_stopping and not m.is_on_dead_node]
+
+    @property
     def down_max(self) -> int:
         """How many members may be down."""
         return down_max(self.n, self.desired.trust)

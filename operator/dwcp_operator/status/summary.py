@@ -38,7 +38,7 @@ def summary(seen: Situation) -> str:
         waits = {step.reason for step in seen.steps if isinstance(step, WaitFor)}
         return "Waiting for sites" if WaitReason.SITES in waits else STARTING
     if seen.hibernates:
-        return "Hibernating" if down < seen.n else "Hibernated"
+        return "Hibernating" if down < seen.n or seen.stopping else "Hibernated"
     if seen.planned is Reason.STARTING_MEMBERS and not why_stopped(seen):
         return STARTING
     if not seen.has_quorum:

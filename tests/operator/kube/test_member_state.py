@@ -35,3 +35,11 @@ def test_a_running_pod_without_its_annotation_counts_as_outdated() -> None:
         subject(), resource(), {("Pod", "demo-0"): {"metadata": {}}}, frozenset()
     )
     assert member_state(snapshot, "demo-0", Ages(), begun=True).revision == "unknown"
+
+
+@pytest.mark.parametrize(("phase", "is_stopping"), [("Running", True), ("Succeeded", False)])
+def test_a_deleted_pod_is_stopping_until_its_process_ends(phase, is_stopping):
+    pod = {"metadata": {"deletionTimestamp": now()}, "status": {"phase": phase}}
+    snapshot = KubeSnapshot(subject(), resource(), {("Pod", "demo-0"): pod}, frozenset())
+    member = member_state(snapshot, "demo-0", Ages(), begun=True)
+    assert (member.running, member.is_stopping) == (False, is_stopping)

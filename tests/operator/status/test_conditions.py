@@ -544,6 +544,13 @@ def test_a_hibernated_cluster_is_neither_available_nor_degraded() -> None:
     stopping = verdicts_of(asleep, observed(*[report()] * 4), StopMember("demo-0"))
     assert stopping["Progressing"] == ("True", "Hibernating")
 
+    stopped = observed(*[None] * 4)
+    first, *others = stopped.members
+    for is_on_dead_node, reason in (False, "Hibernating"), (True, "Hibernated"):
+        ending = replace(first, is_stopping=True, is_on_dead_node=is_on_dead_node)
+        verdict = verdicts_of(asleep, replace(stopped, members=(ending, *others)))
+        assert verdict["Progressing"][1] == reason
+
     lost = verdicts_of(asleep, observed(*[None] * 4), ReportLostVolume("demo-0"))
     assert lost["Degraded"] == ("True", "VolumeLost"), "hibernation must not hide a loss"
 
