@@ -129,7 +129,7 @@ def test_a_kept_volume_brings_back_what_the_second_recovery_gave_up(
 ) -> None:
     former_id = cluster.status()["recoveredFrom"]["clusterId"]
     volume = {"member": "source-2", "clusterId": former_id}
-    take(cluster.sandbox, cluster.namespace, "kept", fromVolume=volume)
+    take(cluster.sandbox, cluster.namespace, "kept", fromVolume=volume, keySecretName="key")
     last_of(cluster.sandbox, cluster.namespace, "kept")
     user.run("hibernate on source", timeout_s=WAIT_S)
     cluster.sandbox.recycle_volumes()
