@@ -31,6 +31,9 @@ export function App() {
 function Frame() {
   const loaded = useLoaded<Session>("session");
   const session = loaded.value;
+  // Somebody who has lost the right to this cluster must still be able to sign out.
+  const signedIn = useRef(session);
+  signedIn.current = session ?? (signedIn.current && { ...signedIn.current, client: "" });
   const route = useRoute();
   const main = useRef<HTMLElement>(null);
   const [signOutProblem, setSignOutProblem] = useState<string | null>(null);
@@ -69,7 +72,7 @@ function Frame() {
             </a>
           ))}
         </nav>
-        {session && <Who session={session} onFailure={setSignOutProblem} />}
+        {signedIn.current && <Who session={signedIn.current} onFailure={setSignOutProblem} />}
       </header>
       <main id="main" ref={main} tabIndex={-1}>
         {signOutProblem && <Notice>Signing out failed, so you may still be signed in. {signOutProblem}</Notice>}
