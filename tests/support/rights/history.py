@@ -87,6 +87,7 @@ class History:
         self._random = random
         self._has_sites = has_sites
         self._clients = {"default": DEFAULT, "web": {"name": "web", "read": ["shared/a/"]}}
+        self._names = list(NAMES)
         self._annotations: dict[str, str] = {}
         self._known_keys: set[bytes] = set()
         self._checked: set[bytes] = set()
@@ -159,8 +160,8 @@ class History:
 
     def _edit(self, kind: str) -> set[str]:
         """Change the manifest. Returns the names whose keys must end."""
-        present = [name for name in NAMES if name in self._clients]
-        absent = [name for name in NAMES if name not in self._clients]
+        present = [name for name in self._names if name in self._clients]
+        absent = [name for name in self._names if name not in self._clients]
         if not present or (kind == "add" and absent):
             name = self._random.choice(absent)
             self._clients[name] = self._random_entry(name)
@@ -171,6 +172,7 @@ class History:
             return set()
         if kind == "revoke":
             del self._clients[name]
+            self._names[self._names.index(name)] += "-new"  # a removed client's name stays taken
             return {name}
         if kind == "rotate and widen":
             self._clients[name] = {"name": name, "read": [""], "write": ["shared/"]}
