@@ -5,10 +5,14 @@ offers `check_determinism`, for custom state machines.
 
 pytest loads the plugin in every project that has DWCP installed. So slow imports are delayed until
 they are needed, and the hooks use nothing that old versions of pytest lack, such as `config.stash`.
+`lazy` would not delay an import, because pytest reads each name of a plugin. Annotations stay text,
+because old versions would evaluate those of the hooks, and lack their types.
 
 The command `dwcp pytest-fixture` runs the cluster. The cluster is therefore not affected if a test
 patches functions or freezes the clock, and its libraries can be in another environment.
 """
+
+from __future__ import annotations
 
 import os
 import subprocess
@@ -17,14 +21,12 @@ import sysconfig
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import pytest
 
-lazy from dwcp._determinism.check import check
-lazy from dwcp.sync import _reset_clients
-lazy from dwcp_protocol.machine import Machine, Moment
-lazy from dwcp_runtime.files.client_directory import read_directory
+if TYPE_CHECKING:
+    from dwcp_protocol.machine import Machine, Moment
 
 _CLUSTERS: Final[dict[pytest.Config, _Cluster]] = {}
 """The cluster of each run of pytest that has asked for one."""
@@ -51,6 +53,8 @@ def check_determinism(
         AssertionError: If a result differs, or the machine raises an unexpected exception. The
             message has the command, both results and the likely cause.
     """
+    from dwcp._determinism.check import check
+
     check(machine, list(commands), machine.versions if versions is None else versions)
 
 
@@ -133,6 +137,9 @@ class _Cluster:
 
     def reset(self) -> Path:
         """Delete all data, and return the cluster's directory."""
+        from dwcp.sync import _reset_clients
+        from dwcp_runtime.files.client_directory import read_directory
+
         if self.directory is not None:
             # Clients from earlier tests keep local copies of shared documents. Reset these clients,
             # or they would upload their copies again after we empty the cluster.

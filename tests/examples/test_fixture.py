@@ -224,9 +224,15 @@ def test_the_servers_can_be_installed_apart(
     assert "= 1 passed" in output, output
 
 
-def test_the_plugin_imports_nothing_else_of_ours() -> None:
-    code = "import sys, dwcp.testing; print(*sorted(m for m in sys.modules if m[:4] == 'dwcp'))"
-    assert subprocess.check_output([sys.executable, "-c", code]) == b"dwcp dwcp.testing\n"
+def test_the_plugin_imports_nothing_else_of_ours(tmp_path: Path) -> None:
+    (tmp_path / "test_other.py").write_text(
+        "import sys\n"
+        "def test_other():\n"
+        "    assert {m for m in sys.modules if m[:4] == 'dwcp'} == {'dwcp', 'dwcp.testing'}\n"
+    )
+    command = [sys.executable, "-m", "pytest", "--disable-plugin-autoload", "-p", "dwcp"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert "= 1 passed" in done.stdout, done.stdout
 
 
 @pytest.mark.lint
