@@ -73,7 +73,8 @@ def with_sites(
     kept = (
         shown for shown in status.conditions if shown.type not in ("ZonesSpread", "NodesSpread")
     )
-    sites = tuple(_site(site, seen, notices) for site in standing.everybody)
+    successors = {site.name for site in _successors(before)}
+    sites = tuple(_site(site, seen, notices, successors) for site in standing.everybody)
     return status.model_copy(update={"sites": sites, "conditions": (*kept, new)})
 
 
@@ -90,18 +91,23 @@ def independence(policy: Policy | None) -> Verdict:
     )
 
 
-def _site(site: Site, seen: Situation, notices: Notices) -> SiteStatus:
+def _site(site: Site, seen: Situation, notices: Notices, successors: set[str]) -> SiteStatus:
     notice = notices.of(site)
     version = notice.policy.version if notice and notice.policy else None
     status = site_status(site, notices.standing.sites, seen, version, notices.problem(site))
-    has_recovered = notices.has_recovered_without_us(site)
+    # A silent site keeps its last word. Otherwise one lost answer would allow a second recovery.
+    has_recovered = notices.has_recovered_without_us(site) if notice else site.name in successors
     return status.model_copy(update={"has_recovered": has_recovered or None})
+
+
+def _successors(status: ClusterStatus | None) -> list[SiteStatus]:
+    return [site for site in (status and status.sites) or () if site.has_recovered]
 
 
 def why_not_recover(status: ClusterStatus | None) -> str | None:
     """Advice for a site whose cluster has a successor. One hostile site cannot cause it."""
     sites = (status and status.sites) or ()
-    successors = [site for site in sites if site.has_recovered]
+    successors = _successors(status)
     member_count = sum(len(site.members) for site in sites)
     if sum(len(site.members) for site in successors) <= faults(member_count):
         return None

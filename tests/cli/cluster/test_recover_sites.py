@@ -46,14 +46,15 @@ def backup_without_documents(site: Site, folder: Path) -> str:
     return f"--backup={json.loads(printed)['file']}"
 
 
-def check_that_a_plain_restore_finds_the_same_origin(site: Site, copy: Path) -> None:
+def check_that_a_plain_restore_finds_the_same_origin(site: Site, backup: Path) -> None:
     """A site on Kubernetes relies on this. It has only spec.bootstrap and spec.policy."""
-    spec = open_layout(site.root).manifest.spec
-    assert check_backup(spec, copy) == load_genesis(site.root).origin
-    wrong = spec.manifest()
-    wrong["policy"]["origin"]["hash"] = "ab" * 32
+    copy = backup.with_name("copy")
+    spec = open_layout(site.root).manifest.spec.manifest()
+    spec["bootstrap"]["backup"]["file"] = str(backup)
+    assert check_backup(ClusterSpec.model_validate(spec), copy) == load_genesis(site.root).origin
+    spec["policy"]["origin"]["hash"] = "ab" * 32
     with pytest.raises(RefusedChangeError, match="does not match this backup"):
-        check_backup(ClusterSpec.model_validate(wrong), copy)
+        check_backup(ClusterSpec.model_validate(spec), copy)
 
 
 def test_two_of_five_sites_are_lost_and_one_is_replaced(sites: Sites, tmp_path: Path) -> None:
@@ -89,6 +90,8 @@ def test_two_of_five_sites_are_lost_and_one_is_replaced(sites: Sites, tmp_path: 
         trust = ["--genesis", genesis] if site is oslo else []
         site.ok("recover", "-f", site.manifest(), *files, *trust, "--yes")
         files.append(files.pop(0))
+        if site is paris:  # the new cluster deletes this file when it has started
+            shutil.copy(open_layout(paris.root).backup, tmp_path / "merged")
 
     check_recovered(four)
     assert "100" in oslo.here("doc get", "contract")
@@ -96,7 +99,7 @@ def test_two_of_five_sites_are_lost_and_one_is_replaced(sites: Sites, tmp_path: 
     assert (paris.root / "clients" / "web.key").read_bytes() == web_key
     assert (paris.root / "former" / genesis[:8] / "members" / "ledger-paris-0").is_dir()
     assert "no recovery is needed" in paris.refused("recover", *files, "--yes", code=4)
-    check_that_a_plain_restore_finds_the_same_origin(paris, tmp_path / "copy")
+    check_that_a_plain_restore_finds_the_same_origin(paris, tmp_path / "merged")
     assert "Change:" not in paris.apply()
     # After the next change, the user's file is enough again to restore a site.
     agree(four, with_documents(policy_of(four, 3)))
@@ -159,6 +162,8 @@ def test_sites_that_wake_up_after_a_recovery_found_no_second_cluster(sites: Site
             site.ok("recover", "-f", site.manifest(), *files, "--genesis", genesis, "--yes")
     advice = "have recovered without this site"
     tokyo.wait("advice", lambda: advice in tokyo.condition("Available")["message"], 60)
+    ohio.here("down")
+    tokyo.wait("silence", lambda: "does not answer" in tokyo.problem_of("ohio"), 60)
     assert "dwcp recover" not in tokyo.condition("Available")["message"]
     assert advice in tokyo.refused("recover")
     assert advice in tokyo.refused("recover", *files, "--yes")
