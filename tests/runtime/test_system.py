@@ -119,14 +119,17 @@ def test_closing_warns_of_edits_that_are_only_in_memory(caplog: pytest.LogCaptur
     assert caplog.text.count("await doc.synced() first") == 1
 
 
-async def test_a_removal_before_the_document_has_arrived_is_refused() -> None:
-    async with dwcp.Client.connect(genesis_at(1), KEY) as client:
-        notes = client.doc("notes")
-        with pytest.raises(BadEdit, match="synced"), notes.edit() as edit:
-            edit.remove("title")
-        with pytest.raises(BadEdit, match="synced"), notes.edit() as edit:
-            edit.discard("tags", "draft")
-        assert not notes.unsent()
+def test_a_removal_before_the_document_has_arrived_is_refused() -> None:
+    async def remove() -> None:
+        async with dwcp.Client.connect(genesis_at(1), KEY) as client:
+            notes = client.doc("notes")
+            with pytest.raises(BadEdit, match="synced"), notes.edit() as edit:
+                edit.remove("title")
+            with pytest.raises(BadEdit, match="synced"), notes.edit() as edit:
+                edit.discard("tags", "draft")
+            assert not notes.unsent()
+
+    asyncio.run(remove())
 
 
 def test_a_blocking_client_does_not_edit_a_document_that_it_cannot_load() -> None:

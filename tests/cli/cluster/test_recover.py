@@ -121,8 +121,8 @@ def test_the_advised_command_recovers_from_two_of_four_volumes(cluster: Local) -
 
 def test_the_next_boot_starts_the_recovered_cluster(stopped: Local, tmp_path: Path) -> None:
     former = Local(switch.former_folder(Layout(stopped.root)))
-    assert "delete it once all members are ready" in stopped.ok("recover", "--yes")
-    Layout(stopped.root).backup.unlink()
+    stopped.ok("recover", "--yes")
+    stopped.wait("the copy is deleted", lambda: not Layout(stopped.root).backup.exists())
     stopped.here("put", "balance", "4")
     stopped.here("down")
     assert "dwcpbackup" not in stopped.ok("up", "--detach")

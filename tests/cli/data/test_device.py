@@ -166,7 +166,7 @@ def test_devices_and_revocations_survive_a_restore(fleet: Fleet, tmp_path: Path)
             "backup restore", backup, "--to", str(restored.root), "-f", manifest, "--gateway", "off"
         )
         assert done.returncode == 0, done.stderr
-        assert "the backup's devices are enrolled: repeat any later change" in done.stderr
+        assert "repeat any later change" not in done.stderr, "the old volumes know all changes"
         fleet.cluster = restored
         for client in (fleet.admin, fleet.enroller):
             shutil.rmtree(client.root)

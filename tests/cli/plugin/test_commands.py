@@ -192,6 +192,7 @@ def test_a_status_is_stale_by_the_api_servers_clock(
     kubernetes.answers["get"] = [(0, raw)]
     for request in ("GET demo", "PATCH demo", "POST dwcpbackups"):
         kubernetes.answers[request] = [(200, raw)]
+    kubernetes.answers["GET dwcpbackups"] = [(200, {"items": []})]
     result = kubernetes.run(line)
     assert ("has not updated the status" in result.output) == is_stale
     assert result.exit_code == (code_if_stale if is_stale else 0), result.output
