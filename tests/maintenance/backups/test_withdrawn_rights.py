@@ -101,6 +101,16 @@ def test_revoked_devices_and_replaced_keys_stay_revoked(tmp_path: Path) -> None:
     assert [device.name for device in tables.devices.all()] == ["kept"]
 
 
+def test_a_restore_without_volumes_says_that_revoked_devices_return(tmp_path: Path) -> None:
+    cluster = Cluster()
+    rights = ClientRights((), ("documents/{device}",))
+    cluster.switch(clients=tuple(replace(each, rights=rights) for each in cluster.record.clients))
+    cluster.write(DeviceEnrollRequest((("stolen", signer("stolen").public_key),)))
+    backup = cluster.back_up(tmp_path / "backup")
+    restored = Sources(cluster.trusted, print).restore(backup, (), tmp_path / "out")
+    assert "the backup's devices are enrolled: repeat any later change" in restored.old_rights
+
+
 def test_a_stored_backup_cannot_bring_its_own_withdrawals(tmp_path: Path) -> None:
     cluster = Cluster("a")
     *parts, end = cluster.log()
