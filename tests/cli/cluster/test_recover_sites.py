@@ -13,7 +13,7 @@ import pytest
 from dwcp_maintenance.admin.directory import load_genesis
 from dwcp_operator.local.backups.restore import check_backup
 from dwcp_operator.local.errors import RefusedChangeError
-from dwcp_operator.local.layout import open_layout
+from dwcp_operator.local.layout import Layout, open_layout
 from dwcp_operator.resource.cluster import ClusterSpec
 from support.cli.local import left_running
 from support.cli.sites import NAMES, Site, Sites, agree, local_sites, policy_of, with_documents
@@ -91,7 +91,7 @@ def test_two_of_five_sites_are_lost_and_one_is_replaced(sites: Sites, tmp_path: 
         site.ok("recover", "-f", site.manifest(), *files, *trust, "--yes")
         files.append(files.pop(0))
         if site is paris:  # the new cluster deletes this file when it has started
-            shutil.copy(open_layout(paris.root).backup, tmp_path / "merged")
+            shutil.copy(Layout(paris.root).backup, tmp_path / "merged")
 
     check_recovered(four)
     assert "100" in oslo.here("doc get", "contract")
