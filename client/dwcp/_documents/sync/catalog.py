@@ -17,13 +17,14 @@ from dwcp._documents.sync.member_connections import MemberConnections
 from dwcp._session.confirmations import Confirmations
 from dwcp_protocol.messages.decoders import decoder_of
 from dwcp_protocol.messages.documents.devices import (
+    DEVICES_VERSION,
     QUERY_NONCE_BYTES,
     DeviceAnswer,
     DeviceQuery,
     DocumentGetRequest,
     DocumentInfo,
 )
-from dwcp_protocol.messages.documents.frontiers import FrontierResponse
+from dwcp_protocol.messages.documents.frontiers import FrontierGetRequest, FrontierResponse
 from dwcp_protocol.messages.documents.gossip import encode_gossip
 from dwcp_protocol.messages.documents.names import DocumentCreateRequest
 from dwcp_protocol.messages.documents.strategies import (
@@ -70,12 +71,14 @@ class LogCatalog:
     ) -> DocumentInfo:
         """See `Catalog`."""
         del known
-        if create:
-            request = DocumentCreateRequest(name)
+        # Old stored data keeps its cluster version until every member has run for a while.
+        has_devices = self._hooks.checker.records.current.version >= DEVICES_VERSION
+        if create or not has_devices:
+            request = DocumentCreateRequest(name) if create else FrontierGetRequest(name)
             _, response = await self._hooks.ask(request, FrontierResponse, timeout_ms)
             # If a device's operations arrive, we ask again. An image would not make us do that.
             has_image = response.frontier is not None and response.frontier.number > 0
-            if not has_image:
+            if not (has_devices and has_image):
                 return DocumentInfo(response.frontier)
         _, info = await self._hooks.ask(DocumentGetRequest(name), DocumentInfo, timeout_ms)
         return info
