@@ -43,7 +43,7 @@ NEW_NODES: Final = ("node-5", "node-6", "node-7")
 POD_USER: Final = "65532"
 IMAGE: Final = "localhost/dwcp:current"
 PREVIOUS_IMAGE: Final = "localhost/dwcp:previous"
-PREVIOUS_PYTHON: Final = "3.13"
+PREVIOUS_PYTHON: Final = "3.15"
 """The Python in the previous release's image, so that the upgrade mixes those that users mix."""
 SHOP_LOCK: Final = product.ROOT / "tests/support/peers/environments/shop.txt"
 SHOP_LIBRARIES: Final = (
