@@ -63,6 +63,7 @@ def cluster() -> Object:
     spec = resource["spec"]
     spec["storage"]["size"] = "2Gi"
     spec["logRetention"] = "256Mi"
+    del spec["monitoring"]["labels"]  # the previous release lacks this field
     for part in (spec, spec["gateway"]):
         part["resources"]["requests"]["cpu"] = "250m"
     spec["podTemplate"] = spec["gateway"]["podTemplate"] = {"spec": {"nodeSelector": POOL}}
