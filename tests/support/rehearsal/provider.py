@@ -60,7 +60,7 @@ SHOP_LIBRARIES: Final = (
 
 class Provider:
     def __init__(self) -> None:
-        self.sandbox = Sandbox()
+        self.sandbox = Sandbox(has_key_usage=True)  # the previous release's operator needs it
         self.programs = self.sandbox.layout.state / "applications"
         """Pods mount this folder. That saves importing an image with Vault, which has 400 MB."""
         self.previous = previous_release()

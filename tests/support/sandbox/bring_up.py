@@ -124,7 +124,7 @@ def _start(
     write_file(layout.resolv_conf, "# no name servers: pods have cluster DNS, or none\n")
     with step("network namespace and certificates"):
         network.create(layout, nodes)
-        pki.create(layout, nodes)
+        pki.create(layout, nodes, has_key_usage=sandbox.has_key_usage)
         storage.make_directories(nodes, wanted.volumes)
         cgroups.create(control_group(sandbox))
     _unpack_once(sandbox, nodes, [*images, *archives])

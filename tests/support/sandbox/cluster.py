@@ -23,6 +23,7 @@ class Sandbox:
     """The sandbox in a state directory; making the object does nothing to the machine.
 
     `stack` is a key of layout.STACKS. The default is that of the running sandbox, or else ipv4.
+    `has_key_usage` says whether a new certificate authority names its key usage.
     """
 
     def __init__(
@@ -30,7 +31,10 @@ class Sandbox:
         state_dir: Path | None = None,
         cache_dir: Path | None = None,
         stack: str | None = None,
+        *,
+        has_key_usage: bool = False,
     ) -> None:
+        self.has_key_usage = has_key_usage
         default = Layout((state_dir or default_state()).resolve())
         if not stack:
             stored = record.read(default)

@@ -90,13 +90,13 @@ def _base64(data: bytes) -> str:
     return base64.b64encode(data).decode()
 
 
-def create(layout: Layout, nodes: Sequence[Node]) -> None:
+def create(layout: Layout, nodes: Sequence[Node], *, has_key_usage: bool = False) -> None:
     """Issue what is missing: the authority, all certificates, kubeconfigs, the token key."""
     pki = layout.pki
     pki.mkdir(parents=True, exist_ok=True)
     pki.chmod(0o700)
     if not (pki / "ca.crt").exists():
-        _create_authority(pki)
+        _create_authority(pki, has_key_usage=has_key_usage)
     if not (pki / "service-accounts.key").exists():
         key = pki / "service-accounts.key"
         run(["openssl", "genpkey", "-algorithm", "RSA", "-out", key])
@@ -105,10 +105,12 @@ def create(layout: Layout, nodes: Sequence[Node]) -> None:
             _issue(pki, certificate)
 
 
-def _create_authority(pki: Path) -> None:
-    """Like plain `openssl req -x509`, name no key usage. Older clusters have such authorities."""
+def _create_authority(pki: Path, *, has_key_usage: bool) -> None:
+    """Plain `openssl req -x509` names no key usage. Older clusters have such authorities."""
     config = "[req]\nprompt=no\ndistinguished_name=dn\nx509_extensions=ext\n[dn]\nCN=sandbox\n"
     config += "[ext]\nbasicConstraints=critical,CA:TRUE\nsubjectKeyIdentifier=hash\n"
+    if has_key_usage:
+        config += "keyUsage=critical,keyCertSign,cRLSign\n"
     run([*SIGN, "-keyout", pki / "ca.key", "-out", pki / "ca.crt"], stdin=config)
 
 
