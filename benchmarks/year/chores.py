@@ -136,7 +136,7 @@ class Chores:
     async def import_keys(self) -> None:
         """Load a new catalog, and delete the last one."""
         await self._is_import_archived.wait()  # chores can be late, but not two imports in a day
-        prefix = b"catalog/%03d/" % self._findings.day
+        prefix = b"catalog/%03d/" % self._findings.done["import_keys"]
         values = {
             b"%s%d" % (prefix, number): self._random.randbytes(200)
             for number in range(IMPORTED_KEYS)
