@@ -132,9 +132,9 @@ bench-limits: setup-dev ## check the limits on pauses and other times, or ONLY=c
 bench-all: bench ## bench, and the other measurements of speed, about 40 minutes; writes benchmarks/results and the pages
 	@$(BIN)/python -m compare lists python cometbft --write
 	@$(BIN)/python benchmarks/targets.py --write
-	@$(BIN)/python benchmarks/load/slow_links.py
 	@$(BIN)/python benchmarks/million.py --write benchmarks/reports/memory.md
 	@test -z "$$DWCP_CASES" || $(BIN)/python benchmarks/documents.py --traces "$$DWCP_CASES/text_traces" --write
+	@$(BIN)/python benchmarks/load/slow_links.py
 
 .PHONY: bench-long
 bench-long: setup-dev ## faults, fleets, many clusters and large stores, for hours; needs root and 60 GiB of disk; writes their pages
