@@ -6,6 +6,7 @@ It is updated to the working tree, and then to a copy of that with the next clus
 
 import json
 import shutil
+import signal
 import subprocess
 import sys
 import urllib.request
@@ -20,6 +21,7 @@ import psutil
 import pytest
 import yaml
 
+from dwcp_operator.local.processes import VERSION
 from dwcp_protocol.messages.constants import CLUSTER_VERSION
 from support import pinned_numbers
 from support.cli.local import QUICKSTART, Local, left_running, local_cluster
@@ -357,6 +359,24 @@ def test_a_rolling_upgrade_loses_nothing(
     assert cluster.status()["mode"] == mode
     with urllib.request.urlopen(f"http://127.0.0.1:{port}/health", timeout=30) as response:
         assert json.load(response)["health"] == "true"
+
+
+def test_an_interrupted_upgrade_still_replaces_the_gateway(cluster: Local, previous: str) -> None:
+    install(cluster, previous)
+    cluster.ok("up", "-f", str(QUICKSTART), "--detach", "--gateway", str(free_port()))
+    old = cluster.pids()
+    install(cluster, WORKING_TREE)
+    command = [*cluster.command, "restart", "--data", str(cluster.root)]
+    with subprocess.Popen(command) as restart:
+        cluster.wait("a member restarts", lambda: cluster.pids() != old)
+        restart.send_signal(signal.SIGINT)
+    assert restart.returncode == 130
+
+    file = cluster.root / "gateway.json"
+    cluster.wait("a new gateway", lambda: json.loads(file.read_text())["version"] == VERSION, 120)
+    assert not set(old.values()) & set(cluster.pids().values()), "the gateway goes last"
+    cluster.settle()
+    assert python_paths(cluster) == {WORKING_TREE}
 
 
 def test_a_rolling_upgrade_of_sites_loses_nothing(

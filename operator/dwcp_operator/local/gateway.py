@@ -6,6 +6,7 @@ thing, depending on the gateway's state:
     no process                     take over an earlier supervisor's gateway, or start a new one
     the process has exited         record the exit; a later call restarts it after a backoff
     port or settings have changed  ask it to stop
+    it runs another version        ask it to stop, once the members have been upgraded
     it answers for the first time  print its address
 
 CLI commands choose the port with `request_port`, which writes it to a file for the supervisor.
@@ -34,6 +35,7 @@ from dwcp_operator.local.layout import Layout, open_layout, read_process
 from dwcp_operator.local.processes import (
     MemberProcess,
     file_of,
+    find_outdated,
     find_supervisor,
     last_lines,
     terminate,
@@ -113,7 +115,7 @@ class LocalGateway:
         self.problem = ""
         """If the gateway is down unexpectedly, a message that says why and what to do."""
 
-    def ensure_running(self, settings: GatewaySettings | None) -> None:
+    def ensure_running(self, settings: GatewaySettings | None, *, may_upgrade: bool) -> None:
         """Start the gateway if needed, and report when it answers. Call this repeatedly.
 
         If the settings have changed, the gateway is restarted. A key rotation needs no restart,
@@ -128,7 +130,7 @@ class LocalGateway:
             self._start(self._port, settings, revision)
         elif not self._process.running():
             self._note_stop(self._process.exit_code)
-        elif self._process.revision != revision:
+        elif self._process.revision != revision or (may_upgrade and self._is_outdated()):
             self._attempts = 0
             terminate(self._process.process)
         elif not self._answers and answers(self._port):
@@ -136,6 +138,9 @@ class LocalGateway:
             self.problem = ""
             self._emit(f"etcd's clients can use http://{ports.LOOPBACK}:{self._port}")
             self._emit(f"Console: http://{ports.LOOPBACK}:{self._port}/console/")
+
+    def _is_outdated(self) -> bool:
+        return find_outdated(read_process(self._layout.gateway_file)) is not None
 
     def _may_start(self, settings: GatewaySettings) -> bool:
         """True if the gateway's key is valid and has no more rights than the manifest grants."""

@@ -82,6 +82,10 @@ class MemberProcesses:
         """Process ids of the members that run."""
         return {name: run.process.pid for name, run in self._runs.items() if run.process}
 
+    def has_adopted(self) -> bool:
+        """Whether a member that an earlier supervisor started has not been restarted yet."""
+        return any(run.process and run.process.is_adopted for run in self._runs.values())
+
     def has_stopped(self) -> bool:
         """True if at least one member is not running."""
         return not all(run.process and run.process.running() for run in self._runs.values())

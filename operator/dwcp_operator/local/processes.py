@@ -181,6 +181,11 @@ class MemberProcess:
         """The process id."""
         return int(self.process.pid)
 
+    @property
+    def is_adopted(self) -> bool:
+        """True if an earlier supervisor started the process, so it may run another version."""
+        return self._child is None
+
     def running(self) -> bool:
         """True until the process has exited."""
         if self._child is not None:

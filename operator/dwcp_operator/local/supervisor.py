@@ -142,7 +142,11 @@ class Supervisor:
                 self._platform.note_ready()
                 for log in (self._layout.supervisor_log, *self._layout.root.glob("logs/*.log")):
                     rotate(log, size_max=LOG_BYTES_MAX)
-                self._gateway.ensure_running(self._platform.gateway_settings)
+                # Old members may not understand a new gateway's requests, so it goes last.
+                may_upgrade = not self._processes.has_adopted()
+                self._gateway.ensure_running(
+                    self._platform.gateway_settings, may_upgrade=may_upgrade
+                )
                 self._platform.gateway_problem = self._gateway.problem
                 self._metrics_server.has_gateway_failed = bool(self._gateway.problem)
                 if (status := self._platform.status) is not None:

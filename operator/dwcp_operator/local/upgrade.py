@@ -6,7 +6,8 @@ replaced in this order:
 1. The supervisor, which manages the other processes. It is killed, because a normal stop would
    also stop the members.
 2. The members. The new supervisor restarts them one at a time.
-3. The gateway, which serves etcd's API.
+3. The gateway, which serves etcd's API. The new supervisor does this too, so the upgrade finishes
+   even if the command is interrupted.
 
 A supervisor or gateway that already runs this version is left alone.
 """
@@ -20,7 +21,7 @@ import psutil
 from dwcp_operator.cluster.changes import Emit, Resource, Restart
 from dwcp_operator.local import changes, control
 from dwcp_operator.local.errors import AlreadyRunningError, RefusedChangeError, StartFailedError
-from dwcp_operator.local.gateway import port_of
+from dwcp_operator.local.gateway import running_port
 from dwcp_operator.local.layout import (
     Layout,
     SupervisorLock,
@@ -33,7 +34,6 @@ from dwcp_operator.local.processes import (
     find_outdated,
     find_supervisor,
     kill,
-    terminate,
 )
 from dwcp_operator.local.restart_advice import why_no_rolling_restart
 from dwcp_replica.durable.datadir import check_version
@@ -53,6 +53,8 @@ def restart(
     if refusal := why_no_rolling_restart(layout):
         raise RefusedChangeError(refusal)
     supervisor = find_outdated(read_supervisor(layout))
+    gateway = find_outdated(read_process(layout.gateway_file))
+    port = running_port(layout)
     # Save our request to restart the members before we replace the supervisor. Otherwise the new
     # supervisor could restart each member twice: first to upgrade it, and again for our request.
     before = changes.save(layout, Restart())
@@ -63,12 +65,8 @@ def restart(
         replace = _replace_service if is_foreground else _replace_supervisor
         replace(layout, supervisor, time.monotonic() + (timeout_s or STALL_S))
     now = changes.follow(layout, is_done, timeout_s, emit, show_progress)
-    # Upgrade the gateway last, because old members may not understand a new gateway's requests.
-    gateway = find_outdated(read_process(layout.gateway_file))
-    if gateway is not None:
+    if gateway is not None and port is not None:
         emit("upgrading the gateway")
-        port = port_of(gateway)
-        terminate(gateway)  # the supervisor starts it again
         control.wait_next_gateway(layout, gateway, port, timeout_s or STALL_S)
     return now
 
