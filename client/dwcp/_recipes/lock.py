@@ -158,13 +158,12 @@ class Lock:
         value = self._value or os.fsencode(f"{socket.gethostname()}, pid {os.getpid()}")
         await self._keeper.start()
         try:
-            own = await lock_queue.join(store, self._name, self._keeper.id, value)
+            own, revision, before = await lock_queue.join(store, self._name, self._keeper.id, value)
         except errors.Refused as refused:
             if refused.code == Code.NOT_FOUND:  # the lease has already expired
                 return False
             raise
         while True:
-            revision, before = await lock_queue.position(store, self._name, own)
             if before is None:
                 return False
             if before is not own:
@@ -174,6 +173,7 @@ class Lock:
                 break
             else:  # we are first in the queue, but our lease may have expired meanwhile
                 await self._keeper.renew()
+            revision, before = await lock_queue.position(store, self._name, own)
         # The token is the revision at which we got the lock. `etcdctl lock` chooses its token
         # (ETCD_LOCK_REV) in the same way. So tokens keep growing even if some holders use etcdctl.
         self._own = own

@@ -49,19 +49,27 @@ def created_at(key: bytes, revision: int) -> Compare:
     return Compare(key, "CREATE", create_revision=revision)
 
 
-async def join(store: QueueBackend, name: bytes, lease: int, value: bytes) -> KeyValue:
-    """Add a candidate's key to the queue, and return it. An existing key gets the new value."""
+async def join(
+    store: QueueBackend, name: bytes, lease: int, value: bytes
+) -> tuple[KeyValue, int, KeyValue | None]:
+    """Add a candidate's key to the queue. An existing key gets the new value.
+
+    Returns the key, followed by the two results of `position`.
+    """
     key = b"%s/%x" % (name, lease)
     put = PutRequest(key, value, lease)
     read = RangeRequest(key, keys_only=True)
     has_other_value = Compare(key, "VALUE", "NOT_EQUAL", value=value)
     update = TxnRequest(compare=(has_other_value,), success=(put,))
     is_missing = created_at(key, 0)
-    request = TxnRequest(compare=(is_missing,), success=(put, read), failure=(update, read))
+    request = TxnRequest((is_missing,), success=(put, _newest_two(name)), failure=(update, read))
     _, done = await store.ask(request, TxnResponse)
-    own = done.responses[-1]
-    assert isinstance(own, RangeResponse), "the result matches the request"
-    return own.kvs[0]
+    page = done.responses[-1]
+    assert isinstance(page, RangeResponse), "the result matches the request"
+    own = page.kvs[0]
+    if not done.succeeded:
+        return own, *await position(store, name, own)
+    return own, own.create_revision, page.kvs[-1]
 
 
 async def position(store: QueueBackend, name: bytes, own: KeyValue) -> tuple[int, KeyValue | None]:
@@ -69,15 +77,7 @@ async def position(store: QueueBackend, name: bytes, own: KeyValue) -> tuple[int
 
     The second item is `own` itself if `own` is first in the queue, and None if `own` was deleted.
     """
-    request = RangeRequest(
-        *_interval(name),
-        limit=2,
-        sort_order="DESCEND",
-        sort_target="CREATE",
-        max_create_revision=own.create_revision,
-        keys_only=True,
-    )
-    header, page = await store.ask(request, RangeResponse)
+    header, page = await store.ask(_newest_two(name, own.create_revision), RangeResponse)
     others = [
         kv for kv in page.kvs if (kv.key, kv.create_revision) != (own.key, own.create_revision)
     ]
@@ -118,6 +118,17 @@ async def wait_for_change(
             response = await anext(watch)
             return any(event.type == "DELETE" for event in response.events)
     return False
+
+
+def _newest_two(name: bytes, max_create_revision: int = 0) -> RangeRequest:
+    return RangeRequest(
+        *_interval(name),
+        limit=2,
+        sort_order="DESCEND",
+        sort_target="CREATE",
+        max_create_revision=max_create_revision,
+        keys_only=True,
+    )
 
 
 def _interval(name: bytes) -> tuple[bytes, bytes]:

@@ -173,17 +173,16 @@ async def _acquire(
 
     Returns `(key, create_revision, store_revision)`.
     """
-    own = await lock_queue.join(backend, name, lease, value)
+    own, revision, before = await lock_queue.join(backend, name, lease, value)
     try:
-        while True:
-            revision, before = await lock_queue.position(backend, name, own)
+        while before is not own:
             if before is None:
                 raise errors.Refused(Code.UNKNOWN, SESSION_EXPIRED)
-            if before is own:
-                return own.key, own.create_revision, revision
             await lock_queue.wait_for_change(backend, before.key, after=revision)
+            revision, before = await lock_queue.position(backend, name, own)
     except asyncio.CancelledError:
         # The caller has given up. Delete its key, which would otherwise block the queue until the
         # lease expires.
         await backend.ask(DeleteRangeRequest(own.key), DeleteRangeResponse)
         raise
+    return own.key, own.create_revision, revision

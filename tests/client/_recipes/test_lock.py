@@ -52,6 +52,20 @@ async def test_waiters_get_the_lock_in_order_with_rising_tokens(client: Client) 
     assert (await client.leases()).ids == ()
 
 
+async def test_taking_a_free_lock_needs_no_read_of_its_own(client: Client) -> None:
+    await take(client)
+    assert not driver_of(client).reads
+
+
+@pytest.mark.thorough
+async def test_joining_again_finds_the_same_place_in_the_queue(client: Client) -> None:
+    leases = [(await client.lease_grant(600)).id for _ in range(3)]
+    for _ in range(2):
+        places = [await lock_queue.join(driver_of(client), b"door", id_, b"") for id_ in leases]
+        assert [own.lease for own, _, _ in places] == leases
+        assert [before.lease for _, _, before in places] == [leases[0], *leases[:2]]
+
+
 @pytest.mark.thorough
 @pytest.mark.parametrize("timeout_ms", [0, 50])
 async def test_a_caller_can_give_up(client: Client, timeout_ms: int) -> None:
