@@ -85,10 +85,34 @@ async def test_a_device_that_reaches_too_few_members_is_told_how_many_it_needs(
 async def test_a_silent_member_holds_up_only_the_first_compaction(tmp_path: Path) -> None:
     async with fleet(tmp_path, "pump", limits=EAGER) as devices:
         await restart_until_compacted(devices, 1)
-        await devices.here.tasks.stop(devices.here.tasks.places[3])
+        silent, *voters = (each.frontier_voter for each in devices.here.documents().values())
+        silent.send_vote = lambda _document, _frontier: None
         await restart_until_compacted(devices, 2)
-        voters = [documents.frontier_voter for documents in devices.here.documents().values()]
         assert any(voter._impatient_rounds for voter in voters)  # noqa: SLF001
+
+
+@pytest.mark.slow
+async def test_old_sessions_are_forgotten_as_soon_as_an_absent_member_is_back(
+    tmp_path: Path,
+) -> None:
+    async with fleet(tmp_path, "pump", limits=EAGER) as devices:
+        tasks = devices.here.tasks
+        await restart_until_compacted(devices, 1)
+        await tasks.stop(tasks.places[3])
+        await restart_until_compacted(devices, 1)
+        assert not any(copy.graph.coverage.floors for copy in devices.copies("pump"))
+        tasks.start(tasks.places[3], token=False)
+        await tasks.http.all_ready(tasks.places)
+        await until(
+            lambda: not any(member.misses_a_member for member in devices.members()),
+            what="all members are connected",
+        )
+        await until(
+            lambda: len({copy.compactions for copy in devices.copies("pump")}) == 1,
+            what="all members have the newest image",
+        )
+        await restart_until_compacted(devices, 1)
+        assert all(copy.graph.coverage.floors for copy in devices.copies("pump"))
 
 
 @pytest.mark.slow

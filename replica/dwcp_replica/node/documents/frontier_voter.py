@@ -69,8 +69,8 @@ INSTALLED_AT_ONCE_BYTES: Final = 4 * 1_048_576
 IMPATIENT_ROUNDS: Final = 60
 """If a vote to forget sessions has stalled, this many rounds pass before we try another.
 
-Such a vote needs every member. While one is silent, waiting for it at each document would keep the
-compaction from keeping up with a fleet.
+Such a vote needs every member. We don't try it while a member is disconnected, but a connected one
+may be silent too. If we waited for it at each document, compaction could not keep up with a fleet.
 """
 _CLOCK: Final = ""
 """A fake document name. The member saves its running time under it, next to the documents' ages."""
@@ -467,7 +467,8 @@ class FrontierVoter:
         self._send_batch()
 
     async def _vote(self, document: Document, attempt: _Attempt, due: compaction.Due) -> None:
-        is_hopeless = self._impatient_rounds > 0 or document.name in self._keeping
+        lacks_a_voter = self._documents.misses_a_member or self._impatient_rounds > 0
+        is_hopeless = lacks_a_voter or document.name in self._keeping
         if attempt.forgets and is_hopeless:
             attempt.reconsider()
         for heads in attempt.accept(document, due, self._proposals.get(document, {})):

@@ -260,6 +260,11 @@ class MemberDocuments:
         self._blocked.leave(link)
         self.gossip.disconnect(link)
 
+    @property
+    def misses_a_member(self) -> bool:
+        """True if we have fewer connections to peers than there are other members."""
+        return len(self.gossip.members()) < len(self._record.members) - 1
+
     def next_frame(self, member: int) -> bytes | None:
         """Return the next frame for a member or a client.
 
