@@ -57,7 +57,7 @@ RULES: Final = {
     "series of metrics": COUNT._replace(noise=32),
     "the store": SIZE._replace(summary=statistics.median),  # an import doubles it for a day
     "all documents": SIZE._replace(share=0.15),  # their edits pile up until each compaction
-    # After a member was away, images keep old sessions for five minutes, which is a month here.
+    # While a member is away, images keep old sessions, and the next compaction drops them.
     "the documents' images": SIZE._replace(noise=3, summary=min),
     "a member's state": SIZE._replace(reason=SHARES, limit=QUOTA_BYTES / KIB),
     "a member's log": SIZE._replace(reason=SHARES, limit=26 * KIB),
