@@ -13,6 +13,7 @@ A supervisor or gateway that already runs this version is left alone.
 """
 
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 
@@ -61,9 +62,13 @@ def restart(
     is_done = partial(Restart().is_done, before)
     if supervisor is not None:
         emit("upgrading the supervisor")
-        is_foreground = SUPERVISOR_MODULE not in supervisor.cmdline()
-        replace = _replace_service if is_foreground else _replace_supervisor
-        replace(layout, supervisor, time.monotonic() + (timeout_s or STALL_S))
+        deadline = time.monotonic() + (timeout_s or STALL_S)
+        if SUPERVISOR_MODULE not in supervisor.cmdline():
+            _replace_service(layout, supervisor, deadline)
+        else:
+            # Ctrl-C does not stop a thread. Otherwise it could leave the cluster unsupervised.
+            with ThreadPoolExecutor() as pool:
+                pool.submit(_replace_supervisor, layout, supervisor, deadline).result()
     now = changes.follow(layout, is_done, timeout_s, emit, show_progress)
     if gateway is not None and port is not None:
         emit("upgrading the gateway")
