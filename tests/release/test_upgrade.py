@@ -21,7 +21,7 @@ import psutil
 import pytest
 import yaml
 
-from dwcp_operator.local.processes import VERSION
+from dwcp_operator.local.processes import VERSION, is_alive
 from dwcp_protocol.messages.constants import CLUSTER_VERSION
 from support import pinned_numbers
 from support.cli.local import QUICKSTART, Local, left_running, local_cluster
@@ -361,16 +361,36 @@ def test_a_rolling_upgrade_loses_nothing(
         assert json.load(response)["health"] == "true"
 
 
-def test_an_interrupted_upgrade_still_replaces_the_gateway(cluster: Local, previous: str) -> None:
+def supervisor_of(cluster: Local) -> psutil.Process:
+    return psutil.Process(json.loads((cluster.root / "supervisor.json").read_text())["pid"])
+
+
+@pytest.mark.parametrize("moment", ["the supervisor has ended", "a member restarts"])
+def test_an_interrupted_upgrade_still_replaces_the_gateway(
+    cluster: Local, previous: str, moment: str
+) -> None:
     install(cluster, previous)
-    cluster.ok("up", "-f", str(QUICKSTART), "--detach", "--gateway", str(free_port()))
+    up = ("up", "--detach", "--gateway", str(free_port()))
+    cluster.ok(*up, "-f", str(QUICKSTART))
     old = cluster.pids()
     install(cluster, WORKING_TREE)
     command = [*cluster.command, "restart", "--data", str(cluster.root)]
+    supervisor = supervisor_of(cluster)
     with subprocess.Popen(command) as restart:
-        cluster.wait("a member restarts", lambda: cluster.pids() != old)
+        if moment == "a member restarts":
+            cluster.wait(moment, lambda: cluster.pids() != old)
+        else:
+            while is_alive(supervisor):  # a pause could miss the moment
+                assert restart.poll() is None
         restart.send_signal(signal.SIGINT)
     assert restart.returncode == 130
+
+    if moment == "a member restarts":  # then its supervisor fails too
+        cluster.wait("two members restart", lambda: len(cluster.pids().items() - old.items()) > 1)
+        supervisor = supervisor_of(cluster)
+        supervisor.kill()
+        cluster.wait("the supervisor has ended", lambda: not is_alive(supervisor))
+        cluster.ok(*up)
 
     file = cluster.root / "gateway.json"
     cluster.wait("a new gateway", lambda: json.loads(file.read_text())["version"] == VERSION, 120)

@@ -35,7 +35,6 @@ from dwcp_operator.local.layout import Layout, open_layout, read_process
 from dwcp_operator.local.processes import (
     MemberProcess,
     file_of,
-    find_outdated,
     find_supervisor,
     last_lines,
     terminate,
@@ -130,7 +129,7 @@ class LocalGateway:
             self._start(self._port, settings, revision)
         elif not self._process.running():
             self._note_stop(self._process.exit_code)
-        elif self._process.revision != revision or (may_upgrade and self._is_outdated()):
+        elif self._process.revision != revision or (may_upgrade and self._process.is_outdated):
             self._attempts = 0
             terminate(self._process.process)
         elif not self._answers and answers(self._port):
@@ -138,9 +137,6 @@ class LocalGateway:
             self.problem = ""
             self._emit(f"etcd's clients can use http://{ports.LOOPBACK}:{self._port}")
             self._emit(f"Console: http://{ports.LOOPBACK}:{self._port}/console/")
-
-    def _is_outdated(self) -> bool:
-        return find_outdated(read_process(self._layout.gateway_file)) is not None
 
     def _may_start(self, settings: GatewaySettings) -> bool:
         """True if the gateway's key is valid and has no more rights than the manifest grants."""
@@ -220,11 +216,10 @@ class LocalGateway:
         self._answers = False
         self._attempts += 1
         self._stopped_at = time.monotonic()
-        self._emit(f"the gateway stopped (exit code {code}) and is started again")
+        self._emit("the gateway stopped and is started again")
         if code not in (0, None):
             self.problem = f"the gateway is down (exit code {code}): see {self._layout.log(NAME)}"
             self._emit(f"Warning: {self.problem}")
-        if code != 0:
             for line in last_lines(self._layout.log(NAME), 3):
                 self._emit(f"gateway said: {line[:400]}")
 

@@ -82,9 +82,9 @@ class MemberProcesses:
         """Process ids of the members that run."""
         return {name: run.process.pid for name, run in self._runs.items() if run.process}
 
-    def has_adopted(self) -> bool:
-        """Whether a member that an earlier supervisor started has not been restarted yet."""
-        return any(run.process and run.process.is_adopted for run in self._runs.values())
+    def has_outdated(self) -> bool:
+        """Whether a member still runs another version of DWCP."""
+        return any(run.process and run.process.is_outdated for run in self._runs.values())
 
     def has_stopped(self) -> bool:
         """True if at least one member is not running."""

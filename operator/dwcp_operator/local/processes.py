@@ -35,6 +35,8 @@ REVISION: Final = "DWCP_REVISION"
 
 A later supervisor reads this variable to learn which settings the process uses.
 """
+STARTED_BY: Final = "DWCP_STARTED_BY"
+"""The environment variable with the version of DWCP that has started a process."""
 REPLICA_MODULE: Final = "dwcp_replica"
 SUPERVISOR_MODULE: Final = "dwcp_operator.local"
 
@@ -147,7 +149,8 @@ class MemberProcess:
         revision: str | None = None,
     ) -> None:
         self.process = process
-        self.revision = _revision(process) if revision is None else revision
+        self.revision = _variable(process, REVISION) if revision is None else revision
+        self.is_outdated = child is None and _variable(process, STARTED_BY) != VERSION
         self._child = child
         age_s = _age_s(process) if child is None else 0.0
         self._started_s = time.monotonic() - age_s
@@ -165,6 +168,7 @@ class MemberProcess:
         log.parent.mkdir(exist_ok=True)
         environment = server_environment(os.environ, variables or {})
         environment[REVISION] = revision
+        environment[STARTED_BY] = VERSION
         with log.open("ab") as out:
             child = subprocess.Popen(  # noqa: S603 - our own interpreter and module
                 command,
@@ -180,11 +184,6 @@ class MemberProcess:
     def pid(self) -> int:
         """The process id."""
         return int(self.process.pid)
-
-    @property
-    def is_adopted(self) -> bool:
-        """True if an earlier supervisor started the process, so it may run another version."""
-        return self._child is None
 
     def running(self) -> bool:
         """True until the process has exited."""
@@ -211,10 +210,9 @@ def _age_s(process: psutil.Process) -> float:
         return 0.0
 
 
-def _revision(process: psutil.Process) -> str:
-    """The revision that a process runs, read from its environment."""
+def _variable(process: psutil.Process, name: str) -> str:
     try:
-        return str(process.environ().get(REVISION, "unknown"))
+        return str(process.environ().get(name, "unknown"))
     except psutil.Error:
         return "unknown"
 

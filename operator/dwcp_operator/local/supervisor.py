@@ -143,7 +143,7 @@ class Supervisor:
                 for log in (self._layout.supervisor_log, *self._layout.root.glob("logs/*.log")):
                     rotate(log, size_max=LOG_BYTES_MAX)
                 # Old members may not understand a new gateway's requests, so it goes last.
-                may_upgrade = not self._processes.has_adopted()
+                may_upgrade = not self._processes.has_outdated()
                 self._gateway.ensure_running(
                     self._platform.gateway_settings, may_upgrade=may_upgrade
                 )
