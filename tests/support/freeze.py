@@ -23,7 +23,7 @@ FROZEN: Final[dict[int, str]] = {
     1: "2df8bf47d35e5bf028e20d4d307bb9808ea4083a",
     2: "b4aa53c8f60e5d6c6a40d9d597385ef525500fbf",
     3: "eb5de2e830ec4677bba4e5f2015d299ed8a2c77d",
-    4: "e3adce1cc4b0b481427afb77cd333aee7f39c31b",
+    4: "7ceef24ce8652b14071d36928ec272b78e15df9e",
 }
 """The frozen cluster versions, each with the commit of its release."""
 
