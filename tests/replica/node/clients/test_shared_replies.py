@@ -114,9 +114,14 @@ async def test_a_frame_has_a_limited_number_of_replies(tmp_path: Path) -> None:
     async with raft(tmp_path) as cluster, AsyncExitStack() as stack:
         await cluster.bootstrap(PATIENT)
         ((client, socket),) = await open_sessions(cluster, stack, shared=[True])
-        order(cluster, [client.put(b"k") for _ in range(1 + CLAIMED_REPLIES_MAX + 2)])
-        _, full, rest = await receive(socket, 3)
-        assert [len(frame.replies) for frame in (full, rest)] == [CLAIMED_REPLIES_MAX, 2]
+        puts = [client.put(b"k") for _ in range(1 + CLAIMED_REPLIES_MAX + 2)]
+        order(cluster, puts)
+        frames = await receive(socket, 3)
+        if sum(len(frame.replies) for frame in frames) < len(puts):  # the second was alone too
+            frames += await receive(socket, 1)
+        assert max(len(frame.replies) for frame in frames) == CLAIMED_REPLIES_MAX
+        answered = [reply.request for frame in frames for reply in frame.replies]
+        assert sorted(answered) == sorted(put.digest() for put in puts)
 
 
 async def test_a_removed_member_shares_no_replies(
